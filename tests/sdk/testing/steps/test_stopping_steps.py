@@ -7,12 +7,24 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
 import pytest
 
-from holdfast import Cancelled, Context, Interceptor, RetryPolicy, Service, TerminalError, saga, step_cancelled
+from holdfast import (
+    Cancelled,
+    Context,
+    Interceptor,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    VirtualObject,
+    saga,
+    step_cancelled,
+)
 from holdfast._handler.steps.attempt.stop_requests import StopRequests
 from holdfast._handler.steps.process import retry_rules
 from holdfast.testing import Engine, _driver
 from holdfast_partition_processor.model import tables as t
 from holdfast_proto.names.identifiers import decode_invocation_id
+from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")
@@ -227,6 +239,53 @@ async def test_a_step_that_was_told_to_stop_has_no_result_and_cleanup_follows_it
     assert bank.ledger == ["charge", "cleanup"]
 
 
+async def test_cleanup_follows_a_stopped_step_also_after_a_restart_of_the_node():
+    async def code(ctx: Context) -> None:
+        try:
+            await ctx.run(swallows_cancellation)
+        finally:
+            await ctx.run(note, "cleanup")
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await stop(engine, handler)
+        await engine.crash("node")
+        await asyncio.sleep(0.05)  # Cleanup that did not wait would begin now.
+        bank.answers.set()
+        assert await outcome_of(run) == 409
+    assert bank.ledger == ["charge", "cleanup"]
+
+
+async def test_the_interceptors_of_a_step_that_has_succeeded_are_not_interrupted():
+    class Transaction(Interceptor):
+        async def step(self, step, proceed):
+            result = await proceed()
+            bank.is_asked.set()
+            await until(bank.answers.is_set)
+            return result
+
+    async def code(ctx: Context) -> int:
+        return await ctx.run(len, "paid")
+
+    services, handler = served(code)
+    async with Engine(services, replay="never", interceptors=[Transaction()]) as engine:
+        run = await stop(engine, handler)
+        bank.answers.set()
+        assert await run.result() == 4
+
+
+@pytest.mark.parametrize("timeout", [None, 60])
+async def test_a_coroutine_that_a_stopped_thread_returns_does_not_begin(timeout):
+    async def ship() -> None:
+        note("ship")
+
+    async def code(ctx: Context) -> None:
+        await ctx.step(timeout=timeout)(lambda: charge() and ship())
+
+    assert await cancelled(code) == 409
+    assert bank.ledger == ["charge"]
+
+
 async def test_a_callee_is_cancelled_while_the_step_still_runs():
     async def code(ctx: Context) -> None:
         await asyncio.gather(ctx.call(hold_van), ctx.run(charge))
@@ -371,6 +430,24 @@ async def test_a_def_handler_cleans_up_too(replay):
     assert bank.ledger == ["charge", "unplug", "return"]
 
 
+async def test_the_failure_of_a_cancelled_callee_does_not_wake_a_handler_whose_cleanup_sleeps():
+    async def work(ctx):
+        try:
+            await ctx.run(charge)
+        finally:
+            await ctx.sleep("1h")
+            await ctx.run(note, "unplug")
+
+    async def code(ctx: Context) -> None:
+        attempts.append(1)
+        assert len(attempts) < 20
+        await asyncio.gather(work(ctx), ctx.call(hold_van))
+
+    attempts = []
+    assert await cancelled(code, "always") == 409
+    assert bank.ledger[-1] == "unplug"
+
+
 @asynccontextmanager
 async def workers():
     async with asyncio.TaskGroup() as group:
@@ -442,6 +519,37 @@ async def test_a_second_cancellation_ends_the_wait_but_not_the_cleanup(replay):
         assert bank.ledger == ["cleanup", "more cleanup"]
         bank.answers.set()
         assert await outcome_of(run) == 409
+
+
+async def test_a_second_cancellation_frees_the_key_too():
+    account = VirtualObject("account")
+
+    @account.handler
+    async def pay(ctx: ObjectContext) -> None:
+        await ctx.run(charge)
+
+    async with Engine([account], replay="never") as engine:
+        run = await stop(engine, pay["ada"])
+        await run.cancel()
+        assert await outcome_of(run) == 409
+        assert not list(engine._driver.node.storage.scan(t.THREAD_WAITS, b""))
+
+
+async def test_a_second_cancellation_limits_the_wait_of_a_saga_to_five_more_minutes():
+    async def code(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(note, "refund")
+            await ctx.run(charge)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await stop(engine, handler)
+        await run.cancel()
+        await until(lambda: journal_of(engine, run).count(b"(wait for") == 3)
+        assert bank.ledger == []
+        await pass_time(engine, 301)
+        await until(lambda: bank.ledger)
+        assert bank.ledger == ["refund"]
 
 
 async def test_cleanup_goes_on_without_a_step_that_hangs(monkeypatch, caplog):

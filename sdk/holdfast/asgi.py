@@ -51,7 +51,8 @@ def app(
 
     If a request is lost and its retry reaches the same process, the retry reuses the finished results, and waits for
     ``def`` steps that still run. A running step starts over if it has a named limit, or has meanwhile called
-    `step_cancelled`, `record_progress` or `emit`.
+    `step_cancelled`, `record_progress` or `emit`. So does an ``async def``. Either first waits for its earlier threads,
+    if the node has recorded the step.
 
     The thread of a step that has timed out or was killed still counts towards a concurrency limit, provided that your
     gateway passes on ``POST /threads`` below the app's path. In request-response mode, behind a proxy that buffers

@@ -70,7 +70,7 @@ async def hang(ctx: Context) -> None:
     await ctx.run(forever)
 
 
-def opening(key: str = "a", **fields: Any) -> bytes:
+def opening(key: str = "a", known_entries: int = 1, **fields: Any) -> bytes:
     messages = {
         M.OPEN: ep.Open(
             key=key,
@@ -79,7 +79,7 @@ def opening(key: str = "a", **fields: Any) -> bytes:
             node_time_ms=wall_clock_ms(),
             **{"invocation_id": "inv_1", "features": OPEN_FLAGS.features, **fields},
         ),
-        M.START: pb.StartMessage(id=b"1" * 24, known_entries=1, key=key),
+        M.START: pb.StartMessage(id=b"1" * 24, known_entries=known_entries, key=key),
         M.INPUT: pb.InputCommandMessage(),
     }
     return b"".join(encode_frame(code, message.SerializeToString()) for code, message in messages.items())
@@ -250,6 +250,35 @@ async def test_a_lost_request_stops_its_step(how: str) -> None:
         request.task.cancel()
     await until(lambda: events == ["started", "stopped"] and request.task.done())
     await app.close()
+
+
+async def test_a_step_that_starts_over_waits_for_the_thread_that_a_lost_request_has_left() -> None:
+    post_office, release = Service("post"), threading.Event()
+
+    def send() -> None:
+        events.append("begun")
+        release.wait(20)
+        events.append("sent")
+
+    @post_office.handler
+    async def mail(ctx: Context) -> None:
+        events.append("attempt")
+        await ctx.run(asyncio.to_thread, send)
+
+    events.clear()
+    app = asgi.app([post_office], log_level=None)
+    lost = Request(app, "/invoke/post/mail", [opening("")])
+    await until(lambda: "begun" in events and M.RUN in [code for code, _, _ in split_frames(lost.body)])
+    lost.incoming.put_nowait({"type": "http.disconnect"})
+    await lost.task
+    (command,) = [encode_frame(code, body) for code, _, body in split_frames(lost.body) if code == M.RUN]
+    request = Request(app, "/invoke/post/mail", [opening("", known_entries=2) + command])
+    await until(lambda: events.count("attempt") == 2)
+    await asyncio.sleep(0.05)  # A step that did not wait would begin now.
+    release.set()
+    await request.task
+    await app.close()
+    assert events == ["attempt", "begun", "attempt", "sent", "begun", "sent"]
 
 
 @pytest.mark.parametrize(("asks", "executions"), [(False, 1), (True, 2)])

@@ -67,9 +67,10 @@ def when_all_ended(jobs: Iterable[Job], callback: Callable[[], None]) -> Callabl
         callback()
 
     def ended() -> None:
-        running.difference_update([job for job in running if job.has_ended])
-        if not running:
-            callback()
+        if running:  # The end of one job may end another, so the last call may have seen both.
+            running.difference_update([job for job in running if job.has_ended])
+            if not running:
+                callback()
 
     def withdraw() -> None:
         for job in running:

@@ -186,8 +186,9 @@ class Calls(msgspec.Struct, eq=False):
         self, message: pb.CallCommandMessage, value: Any, path: str, output: Serde[Any], cancel_abandoned: bool | None
     ) -> Any:
         journal, id_number, number = self._journal, message.invocation_id_notification_idx, message.result_completion_id
-        if (stop := journal.cancellation.stop) is not None and (refused := stop.refusal(wire.decode_none)) is not None:
-            refused.invocation_id_future = stop.refusal(wire.decode_invocation_id)
+        if (stop := journal.cancellation.stop) is not None and stop.refuses:
+            refused = stop.refuse(wire.decode_none, is_call=True)
+            refused.invocation_id_future = stop.refuse(wire.decode_invocation_id)
             journal.cancellation.note_refused(references_in(message.parameter, self._references))
             return refused
         if task := current_task_path():
@@ -204,6 +205,8 @@ class Calls(msgspec.Struct, eq=False):
         output = stable(journal, "result", number, output)
         future = self._runner.future(wire.value_decoder(output, f"the result of {path}"))
         future.invocation_id_future = invocation_id
+        if stop is not None:
+            future.is_cleanup = True
         if cancel_abandoned is None:
             cancel_abandoned = self._definition.cancel_abandoned
         task = self._runner.task_serial
@@ -337,6 +340,8 @@ class Calls(msgspec.Struct, eq=False):
         return self._issue_send(message, target.body)
 
     def _issue_send(self, message: pb.OneWayCallCommandMessage, value: Any) -> Sent:
+        if (stop := self._journal.cancellation.stop) is not None and _is_in_cancelled_saga() and stop.refuses:
+            return SentCall(stop.refuse(wire.decode_invocation_id))  # The block is sure to be undone, and to raise.
         if task := current_task_path():
             message.task = task
         references = self._references
@@ -500,3 +505,8 @@ def _check_options(journal: Journal, service: str, handler: str, headers: Mappin
         if recorded is None or (recorded.service_name, recorded.handler_name) != (service, handler):
             problem = f"{service}/{handler} can't be called with these options"
             raise UsageError(f"{problem}, in {caller()}: {error}") from error
+
+
+def _is_in_cancelled_saga() -> bool:
+    block = SAGA_BLOCK.get()
+    return block is not None and any(each.is_cancelled and each.is_open for each in block.outwards())

@@ -42,26 +42,41 @@ class CancelGate(Protocol):
 
 
 class PendingStop(Protocol):
-    """Keeps a delivered cancellation from the handler while its steps stop; see `steps.model.step_stop`."""
-
-    stopped: frozenset[int]
-    """The completion ids of the steps and calls that it stops. Their results wake no handler."""
+    """Keeps a delivered cancellation from the handler until its steps have stopped; see `steps.model.step_stop`."""
 
     def takes(self, notification: pb.Notification | tuple[int, Any]) -> bool:
         """Return whether it keeps or consumes this notification, which would otherwise be delivered now."""
         ...
 
-    def refusal(self, decode: Any) -> Any:
-        """Return the future for a step or a call that the running code must not begin, or None if it may."""
+    @property
+    def has_waited(self) -> bool:
+        """Whether the steps have ended, or the wait for them."""
+        ...
+
+    def deliver_successes(self) -> list[Any]:
+        """Complete and return the futures of the stopped work that has succeeded, and queue all else that is held."""
+        ...
+
+    def release(self) -> None:
+        """End the wait, and queue all that is held."""
+        ...
+
+    def take_without_result(self) -> list[Any]:
+        """Return the futures of stopped and refused work. The runner fails those that the cancellation leaves open."""
         ...
 
     @property
-    def has_ended(self) -> bool:
-        """Whether the runner is to raise the cancellation now. The handler must be blocked."""
+    def has_refused_call(self) -> bool:
+        """Whether the handler has yet to learn that a call was not made. It must not succeed then."""
         ...
 
-    def end(self) -> list[Any]:
-        """Release the journal. Return the futures that the runner must fail, unless the cancellation ends them."""
+    @property
+    def refuses(self) -> bool:
+        """Whether the running code must begin no step and no call."""
+        ...
+
+    def refuse(self, decode: Any, *, is_call: bool = False) -> Any:
+        """Return the future that takes the place of such work."""
         ...
 
 
@@ -95,7 +110,7 @@ class Cancellation(msgspec.Struct, eq=False):
         assert self.gate is None, "an attempt has one gate"
         self.gate = gate
 
-    def set_stop(self, stop: PendingStop | None) -> None:
+    def set_stop(self, stop: PendingStop) -> None:
         self.stop = stop
 
     def merge(self, signal: pb.Notification) -> None:

@@ -640,9 +640,8 @@ class Journal:
         if isinstance(self.failure, ReplayNeeded):
             return pb.SuspensionMessage(waiting_completions=[self.failure.completion_id])
         awakeables, names = self.create_signals().awaited_ids()
-        stopped = () if self.cancellation.stop is None else self.cancellation.stop.stopped
         return pb.SuspensionMessage(
-            waiting_completions=[number for number in self.completions.awaited_ids() if number not in stopped],
+            waiting_completions=self.completions.awaited_ids(),
             waiting_signals=[SIGNAL_CANCEL, *awakeables],
             waiting_named_signals=names,
         )

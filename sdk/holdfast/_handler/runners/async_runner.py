@@ -23,7 +23,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES, VARIABLE_RULES
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
-from holdfast._handler.runners.ending import as_cancelled, is_retried, may_raise_cancellation
+from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop, current_durable_task
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import (
@@ -121,20 +121,27 @@ class AsyncRunner:
     def is_behind_shield(self) -> bool:
         return bool(self._loop.shields) and self.cancellation.would_spare(self.task_serial)
 
-    def spared_work(self) -> Callable[[Any, int], bool]:
+    def shield_test(self) -> Callable[[Any], bool]:
         shielded, tasks = ShieldedWork.now(self._loop), self._loop.live_tasks()
-        return lambda future, task: shielded.has_future(future) or shielded.has_task(task, tasks)
+        shielded.note_waits_of_tasks(tasks)
 
-    def runs_cleanup(self) -> bool:
-        return self.cancellation.cleanup.is_running()
+        def is_shielded(waiter: Any) -> bool:
+            future = getattr(waiter, "future", waiter)  # that of a call or a timer
+            future = future.future_of_step() if hasattr(future, "is_step") else future
+            return shielded.has_future(future) or shielded.has_task(getattr(waiter, "task", 0), tasks)
 
-    def note_positions(self) -> None:
-        self.cancellation.cleanup.note_positions()
+        return is_shielded
 
-    def waits_in_cleanup(self) -> bool:
-        return self.cancellation.cleanup.is_waiting()
+    def is_owed_cancellation(self, *, also_in_cleanup: bool = False) -> bool:
+        owed, task = self.cancellation.owed, asyncio.current_task(self._loop) or self._main
+        assert isinstance(task, DurableTask)
+        if owed is None:  # Either only shielded work should be running, or a further cancellation was raised.
+            return self._journal.cancellation.is_requested and not self.is_behind_shield
+        return owed.includes(task) and (also_in_cleanup or not owed.runs_cleanup()) and not self.is_behind_shield
 
     def cancellation_error(self) -> Cancelled:
+        if (owed := self.cancellation.owed) is not None:
+            owed.note_told(cast("DurableTask[Any]", asyncio.current_task(self._loop) or self._main))
         return self.cancellation.error()
 
     def yield_point(self) -> AsyncFuture[None]:
@@ -197,12 +204,14 @@ class AsyncRunner:
         try:
             if loop.ready:
                 loop.run()
-                if journal.cancellation.stop is not None and self._is_cancellation_due():  # The loop was paused.
-                    self._cancel(main)
+                if journal.cancellation.stop is not None:  # The loop was paused.
+                    self._advance_cancellation(main)
             while not (main.done() and self._wind_down(main)):
                 background = self.background
                 if background is not None and not (loop.paused or journal.failure) and background.advance():
                     loop.run()
+                    if journal.cancellation.stop is not None:
+                        self._advance_cancellation(main)
                     continue
                 if not journal.notifications or loop.paused or journal.failure is not None:
                     break
@@ -213,8 +222,8 @@ class AsyncRunner:
                 if loop.anyio_scopes is not None:
                     loop.anyio_scopes.resume()
                 loop.run()
-                if journal.cancellation.is_requested and self._is_cancellation_due():
-                    self._cancel(main)
+                if journal.cancellation.delivered:
+                    self._advance_cancellation(main)
         except (SystemExit, KeyboardInterrupt) as error:
             self.outcome = Outcome(error=RuntimeError(f"the handler raised {type(error).__name__}"))
             if main.done() and not main.cancelled():
@@ -236,17 +245,27 @@ class AsyncRunner:
         del main  # an error may hold this frame: see InvocationLoop.run
         return True
 
-    def _is_cancellation_due(self) -> bool:
-        if self._journal.cancellation.stop is not None and self._loop.paused:
-            return False  # A replay pauses at other places, so the handler must have come to its wait.
-        return self._calls.are_ids_known and may_raise_cancellation(self._journal, self._loop.invocation)
+    def _advance_cancellation(self, main: DurableTask[Any]) -> None:
+        journal, cancellation = self._journal, self._journal.cancellation
+        is_due = cancellation.is_requested and self._calls.are_ids_known
+        if is_due and may_raise_cancellation(journal, self._loop.invocation):
+            cancellation.take_request()
+            if cancellation.stop is None or self.cancellation.has_cancelled:
+                self._cancel(main)
+            else:
+                self.cancellation.deliver_successes(cancellation.stop)
+        # A replay pauses at other places, so the tasks must have come to their waits.
+        while cancellation.stop is not None and self.cancellation.owed is not None and not self._loop.paused:
+            if main.done() and self._ending is None:
+                self._ending = self._ended(main)
+            if journal.failure is not None or not self.cancellation.pay_owed(main, cancellation.stop):
+                break
+            self._end_refused_commits()
+        del main  # as in `run`
 
     def _cancel(self, main: DurableTask[Any]) -> None:
-        stop = self._journal.cancellation.stop
-        stopped = [] if stop is None else stop.end()
-        self._journal.cancellation.take_request()
         if self._journal.rules >= TASK_RULES:
-            self.cancellation.deliver(main, stopped)
+            self.cancellation.deliver(main)
         else:
             # The main task is cancelled only if it awaits something like an event, or a task that swallowed the error.
             failed = self._calls.fail_awaited_futures()
@@ -254,10 +273,13 @@ class AsyncRunner:
             if not main.done() and (not failed or next(self._journal.awaited(), None) is None):
                 main.cancel()
                 self._loop.run()
+        self._end_refused_commits()
+        del main  # as in `run`
+
+    def _end_refused_commits(self) -> None:
         if (gate := self._journal.cancellation.gate) is not None:
             gate.cancellation_raised()
             self._loop.run()
-        del main  # as in `run`
 
     def _wind_down(self, main: DurableTask[Any]) -> bool:
         """End the work that outlives the main task. When none is left, set `outcome` and return True."""
@@ -316,7 +338,7 @@ class AsyncRunner:
         """Return whether the handler waits, but not for anything durable."""
         return self._journal.failure is None and next(self._journal.awaited(), None) is None
 
-    def _ended(self, main: asyncio.Task[Any]) -> Outcome:
+    def _ended(self, main: DurableTask[Any]) -> Outcome:
         if main.cancelled():
             if self._journal.cancellation.raised:
                 return Outcome(error=_raised_cancellation(main) or self._journal.cancellation.error())
@@ -324,7 +346,11 @@ class AsyncRunner:
             message = f"the handler was cancelled by its own code (asyncio.CancelledError){advice}"
             return Outcome(error=RuntimeError(message))
         error = main.exception()
-        return Outcome(main.result()) if error is None else Outcome(error=error)
+        outcome = Outcome(main.result()) if error is None else Outcome(error=error)
+        owed = None if self._cancellation is None else self._cancellation.owed
+        if owed is not None and owed.includes(main) and ends_owed_cancellation(outcome, self._journal):
+            return as_cancelled(outcome, self._journal)
+        return outcome
 
     def close(self) -> None:
         if self._main is None:

@@ -1,4 +1,4 @@
-"""Tells whether code is cleanup: a ``finally`` block, or the exit of a context manager.
+"""Tells whether code is cleanup: a ``finally`` block, the exit of a context manager, or an ``except`` clause.
 
 No exception is in flight while such code runs after a success, so only the frames show it. They are judged by their
 bytecode. The source would not do: replay depends on the answer, and the file may be missing or have changed.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import dis
 import gc
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import pairwise
 from types import AsyncGeneratorType, CodeType, FrameType
@@ -21,11 +21,27 @@ _EXITS = ("__exit__", "__aexit__")
 _MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
 
 
+class CleanupTest:
+    """An ``except`` clause counts only if it was entered after the cancellation. Another may be a long fallback."""
+
+    def __init__(self, earlier: Iterable[FrameType]) -> None:
+        """``earlier`` are the frames in which the handler waits before it gets the successes of its steps."""
+        self._in_earlier_clause = set(filter(_is_in_handler, earlier))
+
+    def includes(self, frames: Sequence[FrameType]) -> bool:
+        is_in_clause = any(_is_in_handler(frame) and frame not in self._in_earlier_clause for frame in frames)
+        return is_in_clause or any(map(is_in_finally, frames)) or _is_in_exit(frames)
+
+
 def is_in_finally(frame: FrameType) -> bool:
-    return frame.f_lineno in finally_lines(frame.f_code)
+    return frame.f_lineno in handler_lines(frame.f_code, only_finally=True)
 
 
-def is_in_exit(frames: Sequence[FrameType]) -> bool:
+def _is_in_handler(frame: FrameType) -> bool:
+    return frame.f_lineno in handler_lines(frame.f_code, only_finally=False)
+
+
+def _is_in_exit(frames: Sequence[FrameType]) -> bool:
     """Return whether these frames, outermost first, are leaving a context manager that cleans up.
 
     A task group's exit waits for ordinary work, and agent frameworks call tools in theirs."""
@@ -39,7 +55,7 @@ def is_in_exit(frames: Sequence[FrameType]) -> bool:
         if (is_exit or is_leaving) and not (is_wrapper or _is_of_framework(frame)):
             return True
         is_leaving = False
-    return False
+    return is_leaving
 
 
 def _is_exit_of_framework(frame: FrameType) -> bool:
@@ -55,10 +71,10 @@ def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
-def running_frames(outermost: CodeType) -> list[FrameType]:
-    """Return the frames of the current stack that a call of this code has led to, outermost first."""
+def running_frames(outermost: CodeType, thread: int | None = None) -> list[FrameType]:
+    """Return the frames of this thread or another that a call of the code has led to, outermost first."""
     frames: list[FrameType] = []
-    frame: FrameType | None = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+    frame = sys._getframe(1) if thread is None else sys._current_frames().get(thread)  # pyright: ignore[reportPrivateUsage]
     while frame is not None and frame.f_code is not outermost:
         frames.append(frame)
         frame = frame.f_back
@@ -80,20 +96,20 @@ def _first_of(value: object, *attributes: str) -> Any:
 
 
 @lru_cache(maxsize=1_024)
-def finally_lines(code: CodeType) -> frozenset[int]:
-    """Return the lines of the code's ``finally`` blocks.
+def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
+    """Return the lines of the code's ``finally`` blocks, and perhaps of its ``except`` clauses.
 
-    Python compiles each block at least twice, and one copy is an exception handler that matches no class. A handler
+    Python compiles ``finally`` at least twice, and one copy is an exception handler that matches no class. A handler
     begins with PUSH_EXC_INFO, and its instructions are those from which an error leads to where that one's does."""
     bytecode: Any = dis.Bytecode(code)
     instructions = [each for each in bytecode if each.opname not in ("NOP", "EXTENDED_ARG")]
     targets = {at: entry.target for entry in bytecode.exception_entries for at in range(entry.start, entry.end, 2)}
-    entries = {
-        first.offset: targets[first.offset]
-        for first, second in pairwise(instructions)
-        if first.opname == "PUSH_EXC_INFO" and second.opname not in ("POP_TOP", "WITH_EXCEPT_START")
-    }
-    handlers = {*entries.values()} - {targets.get(each.offset) for each in instructions if each.opname in _MATCHES}
+    skipped = ("POP_TOP", "WITH_EXCEPT_START") if only_finally else ("WITH_EXCEPT_START",)
+    starts = [(first, second) for first, second in pairwise(instructions) if first.opname == "PUSH_EXC_INFO"]
+    entries = {first.offset: targets[first.offset] for first, _ in starts}
+    handlers = {entries[first.offset] for first, second in starts if second.opname not in skipped}
+    if only_finally:
+        handlers -= {targets.get(each.offset) for each in instructions if each.opname in _MATCHES}
     lines = set[int]()
     for instruction in instructions:
         target = targets.get(instruction.offset)

@@ -18,14 +18,21 @@ def may_raise_cancellation(journal: Journal, invocation: Invocation) -> bool:
     """Return whether a requested cancellation is to be raised now. The first one waits for the running steps."""
     cancellation = journal.cancellation
     if cancellation.stop is not None:
-        return cancellation.stop.has_ended
+        return cancellation.stop.has_waited
     attempt = invocation.active_attempt
     return cancellation.delivered > 1 or journal.rules < STOP_RULES or attempt is None or not attempt.stop_steps()
 
 
+def ends_owed_cancellation(outcome: Outcome, journal: Journal) -> bool:
+    """Return whether a handler that has ended before it got its cancellation counts as cancelled all the same.
+
+    A retry would only fail again, and a result would claim work that was refused."""
+    stop = journal.cancellation.stop
+    return is_retried(outcome, journal) or (outcome.error is None and stop is not None and stop.has_refused_call)
+
+
 def as_cancelled(outcome: Outcome, journal: Journal) -> Outcome:
     """Return the outcome of a handler that fails before its cancellation can be raised, as it would in each attempt."""
-    assert outcome.error is not None
-    cancelled = journal.cancellation.error().with_traceback(outcome.error.__traceback__)
+    cancelled = journal.cancellation.error().with_traceback(getattr(outcome.error, "__traceback__", None))
     cancelled.__cause__ = outcome.error
     return Outcome(error=cancelled)

@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from itertools import takewhile
 from math import ceil
 from threading import get_ident
 from types import FrameType
@@ -157,6 +158,9 @@ class InvocationLoop(CustomLoop):
     def live_tasks(self) -> dict[int, DurableTask[Any]]:
         """Return the tasks that are not done, by their serial, oldest first."""
         return {task.serial: task for task in self._tasks if not task.done()}
+
+    def tasks_after(self, serial: int) -> dict[int, DurableTask[Any]]:
+        return {task.serial: task for task in takewhile(lambda task: task.serial > serial, reversed(self._tasks))}
 
     @property
     def newest_serial(self) -> int:
@@ -424,6 +428,10 @@ class _Timer:
     @property
     def awaited(self) -> bool:
         return not self._handle.cancelled()
+
+    @property
+    def future(self) -> asyncio.Future[Any] | None:
+        return None if self._handle.cancelled() else sleeping_future(self._handle)
 
     def complete(self, notification: pb.Notification) -> None:
         self._clock.slept(self.due_ms)

@@ -44,11 +44,13 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     is_step: bool
     """Set only for a step."""
     step_id: int
-    """Its completion id. This and the next three apply only to a step."""
+    """Its completion id. This and the following apply to a step."""
     task = 0
     """The `Runner.task_serial` of the task that has issued it."""
     is_wait = False
     """Whether it is one of the SDK's own, which only waits for other steps."""
+    is_cleanup = False
+    """Whether it was issued although a cancellation had waited for steps. This applies to a call too."""
     is_stopping = False
     """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
 
@@ -177,24 +179,16 @@ class Runner(Protocol):
         """Whether ``asyncio.shield`` would keep a cancellation from the running code if one came now."""
         ...
 
-    def spared_work(self) -> Callable[[DurableFuture[Any], int], bool]:
-        """Return a test for whether a shield now protects a step or a call, by its future and its `task_serial`."""
+    def shield_test(self) -> Callable[[Any], bool]:
+        """Return a test for whether a `Waiter` belongs to work that a shield protects now."""
         ...
 
-    def runs_cleanup(self) -> bool:
-        """Return whether the running code is cleanup, or a task that works for some; see `cleanup_code`."""
-        ...
-
-    def note_positions(self) -> None:
-        """Note where the blocked handler waits, for `waits_in_cleanup`."""
-        ...
-
-    def waits_in_cleanup(self) -> bool:
-        """Return whether the blocked handler has moved on since `note_positions`, and now waits in cleanup."""
+    def is_owed_cancellation(self, *, also_in_cleanup: bool = False) -> bool:
+        """Return whether the running code is to get a cancellation at its next wait; see `step_stop`."""
         ...
 
     def cancellation_error(self) -> Cancelled:
-        """Return an error with which the running code can raise the invocation's latest cancellation again."""
+        """Return an error with which the running code can raise the invocation's latest cancellation itself."""
         ...
 
     def start(

@@ -40,7 +40,13 @@ class ShieldedWork:
         return work
 
     def note_standing_shields(self) -> None:
-        pending = [inner for outer, inner in self._loop.shields.items() if not outer.done()]
+        self._note([inner for outer, inner in self._loop.shields.items() if not outer.done()])
+
+    def note_waits_of_tasks(self, tasks: LiveTasks) -> None:
+        """Add what the protected tasks await, including those that the shields don't lead to along awaits."""
+        self._note([task for serial, task in tasks.items() if self.has_task(serial, tasks)])
+
+    def _note(self, pending: list[asyncio.Future[Any]]) -> None:
         found: dict[int, asyncio.Future[Any]] = {}
         while pending:
             future = pending.pop()

@@ -28,16 +28,17 @@ the rules. For the same reason `wind_down` cancels nothing while the loop is pau
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Container
 from enum import Enum, auto
 from functools import partial
 from typing import Any, cast
 
+from holdfast._handler.journal.cancellation import PendingStop
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.blocks import CURRENT_BLOCK, Block
-from holdfast._handler.runners.cleanup_tasks import CleanupTasks
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
+from holdfast._handler.runners.owed_tasks import OwedTasks
 from holdfast._handler.runners.shields import LiveTasks, ShieldedWork
 from holdfast._handler.runners.tasks import CancelRequest, DurableTask, TaskCancelled, cancel_task
 from holdfast._sdk_logger import SdkLogger
@@ -80,11 +81,14 @@ class TaskCancellation:
         self._loop = loop
         self._calls = calls
         self._phase = RUNNING
-        self.cleanup = CleanupTasks(loop)
+        self.owed: OwedTasks | None = None
+        """Set from the delivery of late successes until the next cancellation."""
         self._latest: CancelRequest | None = None
         """The latest cancellation; None in RUNNING and ENDING_SAGAS."""
         self._shielded = ShieldedWork(loop)
         """What shields have protected since then. Each cancellation replaces it, so a shield holds against only one."""
+        self._earlier_calls: set[OpenCall] = set()
+        """Until `owed` is passed on, those that preceded the late successes. Only cleanup makes further calls."""
         self._saga_tasks: set[int] = set()
         """In ENDING_SAGAS, the serials of the tasks that are awaited: each has been in a saga with undos."""
         self._stopped_tasks: set[int] = set()
@@ -94,18 +98,61 @@ class TaskCancellation:
 
     # ---------------------------------------------------------------- a cancellation arrives
 
-    def deliver(self, main: DurableTask[Any], stopped: Sequence[Any] = ()) -> None:
-        """Deliver the cancel signal that the journal has just taken. ``stopped`` is as in `PendingStop.end`."""
+    @property
+    def has_cancelled(self) -> bool:
+        return self._latest is not None
+
+    def deliver(self, main: DurableTask[Any]) -> None:
+        """Deliver the cancel signal that the journal has just taken."""
+        self.owed = None
+        self._latest = CancelRequest(self._journal.cancellation.error(), partial(_on_reach, self._calls))
+        self._pass_on(main, self._latest, ())
+
+    def _pass_on(self, main: DurableTask[Any], request: CancelRequest, spared: Container[OpenCall]) -> None:
         before = AFTER_MAIN_TASK[self._phase] if main.done() else self._phase
         self._phase = AFTER_CANCELLATION[before]
-        request = self._latest = CancelRequest(self._journal.cancellation.error(), partial(_on_reach, self._calls))
         if before is ENDING_TASKS:
             self._abort(request)
         else:
-            self._interrupt(main, request, is_first=before is not CANCELLED)
+            self._interrupt(main, request, spared, is_first=before is not CANCELLED)
         self._let_tasks_react()
-        if unreached := [future for future in stopped if not future.done()]:
-            self._fail_stopped(unreached, request)
+
+    # ---------------------------------------------------------------- it has waited for steps
+
+    def deliver_successes(self, stop: PendingStop) -> None:
+        """Let the tasks run on with the late successes. Their sagas can only undo. `pay_owed` must follow."""
+        owed = self.owed = OwedTasks(self._loop)
+        request = CancelRequest(self._journal.cancellation.error(), partial(_on_reach, self._calls), owed.puts_off)
+        self._latest, self._earlier_calls = request, set(self._calls.calls)
+        tasks = self._loop.live_tasks()
+        for serial in {0, *(future.task for future in stop.deliver_successes())} & tasks.keys():
+            request.on_reach(tasks[serial])
+        self._loop.run()
+
+    def pay_owed(self, main: DurableTask[Any], stop: PendingStop) -> bool:
+        """Raise the cancellation in the blocked tasks that are owed it and don't clean up. Return whether any were."""
+        owed, request = self.owed, self._latest
+        assert owed is not None
+        assert request is not None
+        has_paid = not owed.is_passed_on
+        if has_paid:
+            owed.pass_on()
+            self._pass_on(main, request, self._calls.calls.keys() - self._earlier_calls)
+            self._earlier_calls = set()
+        elif due := owed.take_due():
+            has_paid = True
+            for task in due:
+                self._cancel_owed(task, request)
+            self._let_tasks_react()
+        if not self._loop.paused and (futures := stop.take_without_result()):
+            self._fail_stopped(futures, request)
+            return True
+        return has_paid
+
+    def _cancel_owed(self, task: DurableTask[Any], request: CancelRequest) -> None:
+        if task.request is request:  # It was only noted as reached.
+            task.request = None
+        cancel_task(task, request)
 
     def _fail_stopped(self, futures: list[Any], request: CancelRequest) -> None:
         """These get no result, so whoever waits for them gets the cancellation, even a task whose creator lives."""
@@ -119,11 +166,15 @@ class TaskCancellation:
                 future.exception()  # asyncio would report an error that nothing retrieves.
         self._let_tasks_react()
 
-    def _interrupt(self, main: DurableTask[Any], request: CancelRequest, *, is_first: bool) -> None:
+    # ---------------------------------------------------------------- passing it on
+
+    def _interrupt(
+        self, main: DurableTask[Any], request: CancelRequest, spared: Container[OpenCall], *, is_first: bool
+    ) -> None:
         """Cancel the main task, and the tasks that an earlier cancellation has reached."""
         tasks = self._loop.live_tasks()
         shielded = self._shielded = ShieldedWork.now(self._loop)
-        self._calls.pass_on_cancellation(lambda call: shielded.has_call(call, tasks))
+        self._calls.pass_on_cancellation(lambda call: call in spared or shielded.has_call(call, tasks))
         for task in tasks.values():
             is_shielded = shielded.has_task(task.serial, tasks)
             if is_first:  # A later shield may guard what a saga does after it has swallowed the first.

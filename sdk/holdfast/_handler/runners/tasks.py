@@ -42,6 +42,8 @@ class CancelRequest(msgspec.Struct, frozen=True, eq=False):
     """The template of the errors that its tasks receive."""
     on_reach: Callable[[DurableTask[Any]], None]
     """Called with each task that it reaches."""
+    puts_off: Callable[..., bool] | None = None
+    """`OwedTasks.puts_off`, if it has waited for steps."""
 
 
 class TaskCancelled(asyncio.CancelledError):
@@ -189,7 +191,11 @@ class DurableTask(asyncio.Task[T]):
             if request is not None:
                 self._anyio_reason = msg
                 loop.anyio.stop_spinning()
-        if request is not None and request is not self.request:
+        is_first = request is not self.request
+        if request is not None and request.puts_off is not None and request.puts_off(self, is_first=is_first):
+            self.request = request
+            return True
+        if request is not None and is_first:
             self.request = request
             self._requests += 1
             request.on_reach(self)

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable, Generator
 from contextvars import Context
 from enum import Enum, auto
-from threading import Lock
+from threading import Lock, get_ident
 from typing import Any, TypeVar
 
 from holdfast._calls.wire import VOID, Decode, decode_invocation_id, decode_none
@@ -28,8 +28,8 @@ from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.runners.cleanup_code import is_in_exit, is_in_finally, running_frames
-from holdfast._handler.runners.ending import as_cancelled, is_retried, may_raise_cancellation
+from holdfast._handler.runners.cleanup_code import CleanupTest, running_frames
+from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import (
@@ -65,9 +65,10 @@ class ThreadRunner:
         "_journal",
         "_must_yield",
         "_on_blocked",
+        "_owed",
         "_state",
+        "_thread",
         "_threads",
-        "_waits_in_cleanup",
         "_wake",
         "_yielded",
         "background",
@@ -106,7 +107,8 @@ class ThreadRunner:
         self._awaits: BlockingFuture[Any] | None = None
         self._is_shielding = False  # A cancellation ends the wait for `_awaits`, but leaves that future alone.
         self._interruption: Cancelled | None = None  # That cancellation, until the thread raises it.
-        self._waits_in_cleanup = False  # It has blocked in cleanup while a cancellation was due.
+        self._thread = 0  # Its identifier, once the handler runs.
+        self._owed: CleanupTest | None = None  # Set while the handler is owed a cancellation; see `step_stop`.
         self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
@@ -155,20 +157,16 @@ class ThreadRunner:
     def task_path(self) -> int:
         return current_task_path()
 
-    def spared_work(self) -> Callable[[Any, int], bool]:
-        return lambda future, _: self._is_shielding and future is self._awaits
+    def shield_test(self) -> Callable[[Any], bool]:
+        shielded = self._awaits if self._is_shielding else None
+        return lambda waiter: shielded is not None and getattr(waiter, "future", waiter) is shielded
 
-    def runs_cleanup(self) -> bool:
-        frames = running_frames(ThreadRunner._run.__code__)
-        return any(map(is_in_finally, frames)) or is_in_exit(frames)
-
-    def note_positions(self) -> None:
-        """Do nothing, because the thread looks at its frames whenever it blocks."""
-
-    def waits_in_cleanup(self) -> bool:
-        return self._waits_in_cleanup
+    def is_owed_cancellation(self, *, also_in_cleanup: bool = False) -> bool:
+        owed = self._owed
+        return owed is not None and (also_in_cleanup or not owed.includes(running_frames(ThreadRunner._run.__code__)))
 
     def cancellation_error(self) -> Cancelled:
+        self._owed = None
         return self._journal.cancellation.error()
 
     def pause(self) -> None:
@@ -198,8 +196,6 @@ class ThreadRunner:
         if self._state is _State.RUNNING:
             return  # The notifications stay queued until the handler blocks.
         journal = self._journal
-        if journal.cancellation.stop is not None and self._state is _State.BLOCKED and self._resumes():
-            return
         while self._state is _State.BLOCKED and journal.failure is None and journal.notifications:
             self._yielded = journal.known_left > 0 and self._must_yield()
             if self._yielded:
@@ -212,15 +208,14 @@ class ThreadRunner:
     def _resumes(self) -> bool:
         """Raise a cancellation that is due, and wake the thread if it can go on. Return whether it does."""
         cancellation, awaits = self._journal.cancellation, self._awaits
-        has_result = awaits is not None and awaits.done()
-        is_requested = cancellation.is_requested and not (has_result and cancellation.stop is not None)
-        if is_requested and self._calls.are_ids_known and may_raise_cancellation(self._journal, self.invocation):
+        is_requested = cancellation.is_requested and self._calls.are_ids_known
+        if is_requested and may_raise_cancellation(self._journal, self.invocation):
             self._cancel()
             if cancellation.gate is not None:
                 cancellation.gate.cancellation_raised()
-            has_result = awaits is not None and awaits.done()
-        is_due = self.background is not None and not self._is_shielding and self.background.is_due
-        if not (has_result or self._interruption is not None or (is_due and cancellation.stop is None)):
+        is_held = cancellation.stop is not None and not cancellation.stop.has_waited
+        is_due = self.background is not None and not (self._is_shielding or is_held) and self.background.is_due
+        if not (is_due or self._interruption is not None or (awaits is not None and awaits.done())):
             return False
         self._state = _State.RUNNING
         self._wake.release()
@@ -230,8 +225,10 @@ class ThreadRunner:
         """Cancel the handler's calls, and raise Cancelled where it waits."""
         journal, awaits = self._journal, self._awaits
         assert awaits is not None, "the handler is blocked"
-        stopped = [] if journal.cancellation.stop is None else journal.cancellation.stop.end()
+        stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
+        if stop is not None and any(future is awaits for future in stop.deliver_successes()):
+            self._owed = CleanupTest(running_frames(ThreadRunner._run.__code__, self._thread))
         self._calls.cancel_blocks(self._calls.blocks or ())
         journal.enter()
         try:
@@ -245,8 +242,12 @@ class ThreadRunner:
             self._interruption = journal.cancellation.error()
         else:
             awaits.fail(journal.cancellation.error())
-        for future in stopped:
-            future.fail(journal.cancellation.error())
+        self._fail_without_result()
+
+    def _fail_without_result(self) -> None:
+        cancellation = self._journal.cancellation
+        for future in () if cancellation.stop is None else cancellation.stop.take_without_result():
+            future.fail(cancellation.error())
 
     def close(self) -> None:
         self._journal.close()
@@ -280,12 +281,16 @@ class ThreadRunner:
         if journal.closed:
             return
         journal.enter()
+        self._thread = get_ident()
         outcome: Outcome | None
         try:
             try:
                 outcome = Outcome(value=function(*args, **kwargs))
             except Exception as error:  # noqa: BLE001 - it is handed to the attempt
                 outcome = Outcome(error=error)
+            if self._owed is not None:
+                outcome = as_cancelled(outcome, journal) if ends_owed_cancellation(outcome, journal) else outcome
+                self._owed = None
             if self.background is not None:
                 self.background.close()
             self.outcome = self._wind_down(outcome) if self._calls.calls and journal.failure is None else outcome
@@ -329,7 +334,15 @@ class ThreadRunner:
     def wait(self, future: BlockingFuture[Any]) -> None:
         """Block until ``future`` is done. The background work is done meanwhile, in this thread."""
         self._journal.check()
-        background = self.background
+        background, stop = self.background, self._journal.cancellation.stop
+        if stop is not None:
+            if not (self._is_shielding or future.is_cleanup) and self.is_owed_cancellation():
+                future.fail(self.cancellation_error())
+            self._fail_without_result()
+            if (gate := self._journal.cancellation.gate) is not None and stop.has_waited:
+                gate.cancellation_raised()
+            if future.done():
+                return
         if background is None or self._is_shielding:
             self._block(future)
             return
@@ -342,14 +355,17 @@ class ThreadRunner:
     def _block(self, future: BlockingFuture[Any]) -> None:
         journal = self._journal
         self._awaits = future
-        if journal.cancellation.stop is not None:
-            self._waits_in_cleanup = self.runs_cleanup()
         journal.leave()
         self._threads.on_loop(self._thread_blocked)
         self._wake.acquire()
         self._awaits = None
         journal.enter()
         journal.check()
+
+    def note_raised(self, error: BaseException) -> None:
+        """A stopped step raises the cancellation without a wait. Outside of cleanup, the handler is owed no other."""
+        if isinstance(error, Cancelled) and self.is_owed_cancellation():
+            self._owed = None
 
     def awaits(self, future: BlockingFuture[Any]) -> bool:
         return self._awaits is future
@@ -369,6 +385,8 @@ class BlockingFuture(DurableFuture[T]):
         if not self._done:
             self._runner.wait(self)
         if self._error is not None:
+            if self.is_stopping:
+                self._runner.note_raised(self._error)
             raise self._error
         value: T = self._value
         return value

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
@@ -207,6 +208,23 @@ async def test_a_saga_gets_the_result_that_its_undo_needs(replay, caplog):
     assert (bank.ledger, caplog.text) == (["charge", "refund p-1"], "")
 
 
+@REPLAYS
+async def test_a_saga_that_will_be_undone_sends_nothing_more(replay):
+    async def code(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(note, "refund")
+            await ctx.run(charge)
+            ctx.send(dispatch, "ship")
+
+    services, handler = served(code)
+    async with Engine(services, replay=replay) as engine:
+        run = await stop(engine, handler)
+        bank.answers.set()
+        assert await outcome_of(run) == 409
+        await engine.call(dispatch, "later")
+    assert bank.ledger == ["charge", "refund", "later"]
+
+
 async def test_the_success_survives_a_restart_of_the_node_during_the_wait():
     async def code(ctx: Context) -> str:
         return await ctx.run(charge)
@@ -318,6 +336,27 @@ async def test_a_shielded_step_is_not_asked_to_stop():
         assert await run.result() == "all"
 
 
+async def test_shielded_work_goes_on_during_the_wait():
+    async def renew(ctx):
+        await ctx.run(until, lambda: bank.is_stopping)
+        await ctx.run(note, "renewed")
+
+    async def code(ctx: Context) -> str:
+        renewal = asyncio.shield(renew(ctx))
+        try:
+            return await ctx.run(charge)
+        finally:
+            await renewal
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await stop(engine, handler)
+        await until(lambda: bank.ledger)
+        bank.answers.set()
+        assert await run.result() == "p-1"
+    assert bank.ledger == ["renewed", "charge"]
+
+
 # ---------------------------------------------------------------- cleanup is never refused
 
 
@@ -385,6 +424,54 @@ async def in_a_stack(ctx):
         await ctx.run(charge)
 
 
+async def in_a_stack_of_futures(ctx):
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(ctx.call, dispatch, "return")
+        stack.push_async_callback(ctx.run, note, "unplug")
+        await ctx.run(charge)
+
+
+async def in_a_later_except_clause(ctx):
+    try:
+        await ctx.run(charge)
+        raise TerminalError("the amount is wrong")
+    except TerminalError:
+        await release(ctx)
+
+
+async def after_joining_a_timer(ctx):
+    timer = asyncio.ensure_future(asyncio.sleep(3_600))
+    try:
+        await ctx.run(charge)
+    finally:
+        await asyncio.wait([timer])
+        await release(ctx)
+
+
+async def after_joining_a_stopped_step(ctx):
+    poller = ctx.run(asyncio.Event().wait)
+    try:
+        await ctx.run(charge)
+    finally:
+        await asyncio.gather(poller, return_exceptions=True)
+        await release(ctx)
+
+
+async def after_joining_shielded_work(ctx):
+    async def audit():
+        await charged.wait()
+        await ctx.run(note, "unplug")
+
+    charged = asyncio.Event()
+    shielded = asyncio.shield(audit())
+    try:
+        await ctx.run(charge)
+    finally:
+        charged.set()
+        await shielded
+        await ctx.call(dispatch, "return")
+
+
 async def beside_a_stopped_step(ctx):
     await asyncio.gather(in_finally(ctx), ctx.run(asyncio.Event().wait), return_exceptions=True)
 
@@ -399,7 +486,8 @@ async def in_a_group(ctx):
     "work",
     [
         *(in_finally, in_tasks_of_finally, in_a_saga_of_finally, in_a_generator, in_a_class, in_a_stack),
-        *(beside_a_stopped_step, in_a_group),
+        *(in_a_stack_of_futures, in_a_later_except_clause, beside_a_stopped_step, in_a_group),
+        *(after_joining_a_timer, after_joining_a_stopped_step, after_joining_shielded_work),
     ],
 )
 async def test_cleanup_after_a_success_runs_and_the_work_after_it_is_refused(work, replay):
@@ -487,8 +575,27 @@ async def with_cleanup_that_awaits_a_stopped_step(ctx):
         await poller
 
 
+async def joined_by_earlier_cleanup(ctx):
+    task = asyncio.ensure_future(charge_and_ship(ctx))
+    try:
+        await asyncio.sleep(0)
+    finally:
+        await task
+
+
+async def with_a_call_that_is_not_awaited(ctx):
+    await ctx.run(charge)
+    ctx.call(dispatch, "ship")
+
+
 @REPLAYS
-@pytest.mark.parametrize("work", [in_an_except_clause, in_a_wrapped_group, with_cleanup_that_awaits_a_stopped_step])
+@pytest.mark.parametrize(
+    "work",
+    [
+        *(in_an_except_clause, in_a_wrapped_group, with_cleanup_that_awaits_a_stopped_step),
+        *(joined_by_earlier_cleanup, with_a_call_that_is_not_awaited),
+    ],
+)
 async def test_other_work_does_not_put_the_cancellation_off(work, replay):
     async def code(ctx: Context) -> None:
         await work(ctx)
@@ -657,6 +764,27 @@ async def test_a_step_that_was_cut_short_by_its_timeout_is_retried_after_its_thr
     async with Engine(services) as engine:
         assert (await asyncio.gather(engine.call(handler), answer_when_awaited(caplog)))[0] == result
     assert bank.ledger == ["charge", "charge"]
+
+
+async def test_a_restart_of_the_node_adds_no_try_to_a_step_that_has_noticed_its_timeout():
+    def poll() -> None:
+        while not step_cancelled():
+            time.sleep(0.01)
+        charge()
+
+    async def code(ctx: Context) -> None:
+        await ctx.step(timeout=0.2, retry=RetryPolicy(max_attempts=1))(poll)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(bank.is_asked.is_set)
+        await engine.crash("node")
+        await asyncio.sleep(0.05)  # The next attempt finds the thread.
+        bank.answers.set()
+        with pytest.raises(TerminalError):
+            await run.result()
+    assert bank.ledger == ["charge"]
 
 
 async def test_a_thread_that_outlasts_the_wait_still_ends_its_step_if_it_is_first(monkeypatch):

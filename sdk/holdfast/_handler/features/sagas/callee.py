@@ -45,8 +45,8 @@ class SagaCallee:
             elif outcome.error is None and not journal.cancellation.delivered:
                 return outcome
             self._stopping = outcome, self._stop()
-            if journal.cancellation.stop is not None:  # The handler has ended before it could get the cancellation.
-                journal.cancellation.stop.end()
+            if (stop := journal.cancellation.stop) is not None and journal.cancellation.is_requested:
+                stop.release()  # The handler has ended before it could get the cancellation.
         outcome, waits = self._stopping
         journal.enter()
         try:

@@ -156,7 +156,7 @@ class SagaBase:
         host.journal.check()
         _check_not_cancelled(made_final, host.runner)
         commit = Commit(work.name, host, on_committed)
-        if commit.begin(work.start, is_cancel_ahead=host.is_cancel_ahead(made_final)):
+        if commit.begin(work.start, is_cancel_ahead=host.is_cancel_ahead()):
             for each in blocks:
                 each.add_commit(commit)
         else:
@@ -196,7 +196,7 @@ class SagaBase:
             self._block.enter(SAGA_BLOCK.get(), task=0, position=0)
         else:
             self._block.enter(SAGA_BLOCK.get(), task=host.runner.task_serial, position=host.journal.command_index)
-            host.add_block(self._block)
+            host.open_blocks.append(self._block)
         SAGA_BLOCK.set(self._block)
         self._outer_steps = STARTED_STEPS.get()
         STARTED_STEPS.set(self._started_steps)
@@ -226,7 +226,7 @@ class SagaBase:
         block, journal = self._block, host.journal
         if journal.rules < CANCELLED_SAGA_RULES or not (block.would_drop_undos or block.has_waiting_commit):
             return
-        if not host.is_cancel_ahead([block], is_end=True):
+        if not host.is_cancel_ahead(is_end=True):
             host.note_outcome()
             return
         raised = host.runner.future(decode_none)

@@ -403,7 +403,7 @@ class Updates:
         else:
             self._succeed(update, request, value)
         if self._journal.cancellation.delivered != cancels and not self._journal.cancellation.is_requested:
-            raise self._journal.cancellation.error()  # It was raised in the update, and is meant for the run.
+            raise self._runner.cancellation_error()  # It was raised in the update, and is meant for the run.
 
     async def _apply_async(
         self, update: HandlerDefinition, request: pb.UpdateRequest, function: Callable[[], Any]

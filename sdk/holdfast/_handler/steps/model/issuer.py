@@ -127,10 +127,10 @@ class StepIssuer(msgspec.Struct, eq=False):
         failures = None if not options or COMMON_OPTIONS.issuperset(options) else failure_options(options)
         references: list[bytes] = []
         stop = journal.cancellation.stop
-        if stop is not None and not after and (refused := stop.refusal(kind.decode)) is not None:
+        if stop is not None and not after and stop.refuses:
             arguments_field(function, args, kwargs, invocation.references, references, in_pieces=True)
             journal.cancellation.note_refused(references)
-            return cast("Future[Any]", refused)
+            return cast("Future[Any]", stop.refuse(kind.decode))
 
         number = journal.completion_id()
         if (identity := options.get("identity")) is None:
@@ -150,8 +150,8 @@ class StepIssuer(msgspec.Struct, eq=False):
         future = self._runner.future(kind.decode)
         future.decode_failure = rebuild_terminal_error if failures is None else failures.decode
         future.is_step, future.step_id = True, number
-        if task or after:
-            future.task, future.is_wait = self._runner.task_serial, bool(after)
+        if task or after or stop is not None:
+            future.task, future.is_wait, future.is_cleanup = self._runner.task_serial, bool(after), stop is not None
         journal.completions.wait(number, future)
         if recorded is not None and not new.item:
             task = recorded_task(recorded)

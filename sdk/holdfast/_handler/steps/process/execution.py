@@ -101,6 +101,8 @@ class Facilities(Protocol):
     resources: OpenResources
     abandoned: AbandonedThreads
     hard_limit: HardLimit | None
+    stop_seconds: float
+    serves_one_request: bool
     on_wait: Callable[[Step, Pool], None]
     """Called when a step has to wait for a thread or a permit."""
     on_late: Callable[[Step], None]
@@ -110,6 +112,8 @@ class Facilities(Protocol):
     def hard_limit_seconds(self) -> float: ...
 
     def now_ms(self) -> int: ...
+
+    async def wait_for_leftovers(self, invocation_id: str, until: float, steps: frozenset[int]) -> None: ...
 
 
 class Execution:
@@ -154,6 +158,10 @@ class Execution:
     def _has_coroutine(self) -> bool:
         """Whether its task runs the function, or has yet to call it."""
         return True
+
+    @property
+    def awaits_function(self) -> bool:
+        return (calls := self._context.get(FUNCTION_CALLS)) is not None and bool(calls.running)
 
     @property
     def has_got_ctrl_c(self) -> bool:
@@ -406,7 +414,11 @@ class GuardedExecution(Execution):
     async def _within_limit(self, queued_at: float) -> Any:
         if monotonic() - queued_at > LAG_SECONDS:
             await self._report_lag()
-        limit = self._step.policy.limit
+        step, facilities = self._step, self._facilities
+        if step.again and not facilities.serves_one_request and self._leftovers():  # such as those of a lost request
+            until = facilities.loop.time() + facilities.stop_seconds
+            await facilities.wait_for_leftovers(step.invocation.id, until, frozenset((step.completion_id,)))
+        limit = step.policy.limit
         if limit is None or limit.name:
             return await self._prepare_and_run()
         return await self._with_permits(*self._facilities.limits.of(limit))

@@ -56,6 +56,7 @@ class StepExecutor:
     ) -> None:
         """``serves_one_request`` is as in `Isolation`."""
         self.isolation = Isolation(self, serves_one_request)
+        self.serves_one_request = serves_one_request
         self._unguarded = GuardedExecution if serves_one_request else Execution  # The request has a time limit.
         self.result_bytes_max = result_bytes_max
         self.loop = loop
@@ -114,6 +115,8 @@ class StepExecutor:
         is_guarded = not step.kind.is_plain or step.around is not None
         if policy is not DEFAULT_POLICY and not is_guarded:
             is_guarded = policy.has_timeout or (policy.limit is not None and not policy.limit.name)
+        if step.again and not is_guarded:
+            is_guarded = step.invocation.id in self.abandoned
         execution = (GuardedExecution if is_guarded else self._unguarded)(self, step, context, done)
         step.queue(holder, execution)
         execution.start()

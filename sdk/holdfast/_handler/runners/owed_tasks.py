@@ -1,0 +1,110 @@
+"""Puts a cancellation off for each task that a step's late success has led into cleanup; see `step_stop`.
+
+The tasks first run on with the successes, and all are *owed* the cancellation. It is then passed along their awaits as
+usual, but stops at a task that cleans up. That one stays owed, until it waits outside of cleanup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from holdfast._handler.runners.cleanup_code import CleanupTest, running_frames, waiting_frames
+from holdfast._handler.runners.loop import InvocationLoop
+from holdfast._handler.runners.tasks import DurableTask
+from holdfast_proto.system.asyncio_internals import awaited_future
+
+
+class OwedTasks:
+    """Create it just before the successes are delivered."""
+
+    def __init__(self, loop: InvocationLoop) -> None:
+        self._loop = loop
+        tasks = self._tasks = loop.live_tasks()
+        self._newest = loop.newest_serial  # of `_tasks`
+        self._awaited = {serial: awaited_future(task) for serial, task in tasks.items()}
+        self._cleanup = CleanupTest(frame for task in tasks.values() for frame in waiting_frames(task.get_coro()))
+        self._told: set[int] = set()  # The serials of those that the SDK has given the error before it was passed on.
+        self._owed: dict[int, DurableTask[Any]] = {}
+        self._unchecked: set[int] = set()  # The serials of those that may have left their cleanup.
+        self.is_passed_on = False
+
+    def pass_on(self) -> None:
+        """Note that from now on only the tasks are owed the cancellation for which it is put off."""
+        self.is_passed_on = True
+
+    def includes(self, task: DurableTask[Any]) -> bool:
+        """A task that an owed one has created since is owed it too."""
+        if not self.is_passed_on:
+            return task.serial not in self._told
+        return task.serial in self._owed or any(each.serial in self._owed for each in self._creators_since(task))
+
+    def note_told(self, task: DurableTask[Any]) -> None:
+        """Note that the running task raises the cancellation itself."""
+        if self._owed.pop(task.serial, None) is None and not self.is_passed_on:
+            self._told.add(task.serial)
+
+    def puts_off(self, task: DurableTask[Any], *, is_first: bool) -> bool:
+        """Return whether the cancellation must not be raised in a task that it is about to reach."""
+        if task.serial in self._told:
+            self._told.remove(task.serial)
+            return True
+        if is_first and self._has_moved(task) and self._task_in_cleanup(task) is not None:
+            self._owed[task.serial] = task
+            self._unchecked.add(task.serial)
+        return task.serial in self._owed
+
+    def take_due(self) -> list[DurableTask[Any]]:
+        """Remove and return the owed tasks that have left their cleanup."""
+        due: list[DurableTask[Any]] = []
+        serials, self._unchecked = self._unchecked, set()
+        for serial in sorted(serials):
+            if (task := self._owed.get(serial)) is None or task.done():
+                continue
+            if (cleaning := self._task_in_cleanup(task)) is None:
+                due.append(self._owed.pop(serial))
+            elif (awaited := awaited_future(cleaning)) is None:
+                self._unchecked.add(serial)
+            else:
+                awaited.add_done_callback(partial(self._check_again, serial))
+        return due
+
+    def runs_cleanup(self) -> bool:
+        if self._cleanup.includes(running_frames(InvocationLoop.run.__code__)):
+            return True
+        task = asyncio.current_task(self._loop)
+        return isinstance(task, DurableTask) and self._creator_in_cleanup(task) is not None
+
+    def _check_again(self, serial: int, _: object) -> None:
+        self._unchecked.add(serial)
+
+    def _task_in_cleanup(self, task: DurableTask[Any]) -> DurableTask[Any] | None:
+        """Return the task, or the creator for which it works, if that waits in cleanup."""
+        return task if self._waits_in_cleanup(task) else self._creator_in_cleanup(task)
+
+    def _creator_in_cleanup(self, task: DurableTask[Any]) -> DurableTask[Any] | None:
+        """A creator that has waited in cleanup since before the cancellation may be joining ordinary work."""
+        return next((it for it in self._creators(task) if self._has_moved(it) and self._waits_in_cleanup(it)), None)
+
+    def _waits_in_cleanup(self, task: DurableTask[Any]) -> bool:
+        """An exit may return the future of its step, and then has no frame."""
+        is_flagged = getattr(awaited_future(task), "is_cleanup", False)
+        return is_flagged or self._cleanup.includes([*waiting_frames(task.get_coro())])
+
+    def _has_moved(self, task: DurableTask[Any]) -> bool:
+        return self._awaited.get(task.serial) is not awaited_future(task)
+
+    def _creators(self, task: DurableTask[Any]) -> Iterator[DurableTask[Any]]:
+        if task.serial > self._newest:
+            self._tasks.update(self._loop.tasks_after(self._newest))
+            self._newest = task.serial
+        while task.serial and (creator := self._tasks.get(task.creator)) is not None and not creator.done():
+            yield (task := creator)
+
+    def _creators_since(self, task: DurableTask[Any]) -> Iterator[DurableTask[Any]]:
+        for creator in self._creators(task):
+            if task.serial in self._awaited:
+                return
+            yield (task := creator)

@@ -431,6 +431,17 @@ async def in_a_stack_of_futures(ctx):
         await ctx.run(charge)
 
 
+class Plugged(Rented):
+    def __aexit__(self, *_):
+        return self.ctx.run(note, "unplug")
+
+
+async def in_an_exit_that_returns_a_future(ctx):
+    async with Plugged(ctx):
+        await ctx.run(charge)
+    ctx.send(dispatch, "return")
+
+
 async def in_a_later_except_clause(ctx):
     try:
         await ctx.run(charge)
@@ -497,6 +508,21 @@ async def test_cleanup_after_a_success_runs_and_the_work_after_it_is_refused(wor
 
     assert await cancelled(code, replay) == 409
     assert bank.ledger == ["charge", "unplug", "return"]
+
+
+@REPLAYS
+@pytest.mark.parametrize("work", [in_finally, in_tasks_of_finally, in_an_exit_that_returns_a_future])
+async def test_the_cancellation_follows_the_cleanup_at_any_wait(work, replay):
+    async def code(ctx: Context) -> None:
+        await work(ctx)
+        try:
+            await ctx.signal("never", bool)
+        except Cancelled:
+            await ctx.call(dispatch, "told")
+            raise
+
+    assert await cancelled(code, replay) == 409
+    assert sorted(bank.ledger) == ["charge", "return", "told", "unplug"]
 
 
 @REPLAYS

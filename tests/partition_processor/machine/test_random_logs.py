@@ -464,7 +464,9 @@ class World:
 
     def kill_one(self) -> bool:
         for number, partition in enumerate(self.partitions):
-            for _, row in partition.storage.scan(t.INVOCATIONS, b"", limit=1):
+            rows = [row for _, row in partition.storage.scan(t.INVOCATIONS, b"")]
+            spilled = [row for row in rows if row.status is Status.INVOKED]  # These may hold permits.
+            for row in spilled or rows:
                 assert row.status is not Status.LIMITED, "an invocation waits for a permit although none is running"
                 self.apply(number, [c.Kill(row.id)])
                 return True

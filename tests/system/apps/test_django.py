@@ -307,9 +307,10 @@ def test_a_task_whose_worker_is_replaced_runs_again_on_the_new_version(shop, tmp
 
 
 @pytest.mark.discards_work
-def test_cancelling_a_running_task_fails_it(shop, tmp_path):
+def test_cancelling_a_running_task_twice_fails_it(shop, tmp_path):
     result = reaches(shop.tasks.wait_for.enqueue(str(tmp_path / "go")), "RUNNING")
     (invocation,) = shop.client.find(task_id=result.id)
+    shop.client.cancel(invocation.id)  # This one waits for the task.
     shop.client.cancel(invocation.id)
     try:
         assert issubclass(reaches(result, "FAILED").errors[0].exception_class, TerminalError)

@@ -234,7 +234,7 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
     StepWait.STOPPING: (
         "; that step was asked to stop, and the cancellation or deadline waits for it",
         "the wait ends with the step, after five minutes, or at a second `cancel`; the step may then act after the "
-        "cleanup, but a saga's undos still wait for it",
+        "cleanup",
     ),
     StepWait.ENDING: (
         "; the handler has failed, so that step was asked to stop, and the run ends after it",

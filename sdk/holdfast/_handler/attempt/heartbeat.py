@@ -64,6 +64,8 @@ def _step_waits(attempt: Attempt, steps: AttemptSteps) -> list[pb.StepWait]:
         return []
     steps.waits = steps.waits or StepWaits()
     awaited = {number for ended, numbers in sagas if not ended.done() for number in numbers}
+    if stop == StepWait.STOPPING:  # A saga goes on waiting for its steps when the cancellation no longer does.
+        awaited.update(step.completion_id for step in steps.executing if step.is_stopping and steps.is_of_saga(step))
     threads = environment.steps.abandoned.step_names(attempt.invocation.id)
     return steps.waits.report(
         steps.executing,

@@ -23,10 +23,9 @@ SECONDS = {
     Event.PAUSE: (LONG, LONG, 60),
     Event.DRAIN: (LONG, LONG, LONG),
     Event.FAILURE: (LONG, 0, 0),
-    Event.GROUP_FAILURE: (LONG, 60, 60),
-    Event.END: (0, 0, 0),
-    Event.CANCELLATION: (30, 30, 30),
-    Event.EXCLUSIVE_CANCELLATION: (30, 30, 30),
+    Event.GROUP_FAILURE: (LONG, LONG, LONG),
+    Event.END: (LONG, 0, 0),
+    Event.GROUP_END: (LONG, LONG, LONG),
     Event.HAND_BACK: (LONG, LONG, LONG),
     Event.SLOT_RELEASE: (LONG, LONG, LONG),
 }
@@ -56,14 +55,18 @@ async def fail(changed=None):
     raise ConnectionError
 
 
+async def refuse():
+    raise TerminalError("no")
+
+
 async def give_up(step):
     with suppress(TimeoutError):
         await asyncio.wait_for(step, 0.1)
 
 
-def first_attempt(tmp_path, body, *, is_object=False, act=None, is_over=None):
+def first_attempt(tmp_path, body, *, act=None, is_over=None):
     """Return for how many seconds the handler's first attempt lasts. ``act`` is called after one second."""
-    service, found = (VirtualObject if is_object else Service)("jobs", retry=SOON), []
+    service, found = Service("jobs", retry=SOON), []
 
     @service.handler
     async def job(ctx) -> None:
@@ -72,7 +75,7 @@ def first_attempt(tmp_path, body, *, is_object=False, act=None, is_over=None):
     async def scenario(rig):
         await rig.deploy([service], take_over=False)
         [session] = [each.session for each in rig.app._served.values()]
-        sent = await rig.client.send(job["key"] if is_object else job)
+        sent = await rig.client.send(job)
         await asyncio.sleep(0.05)
         [attempt] = session
         await asyncio.sleep(1)
@@ -99,8 +102,6 @@ ACTS = {
     Event.SUSPENSION: suspend,
     Event.PAUSE: lambda rig, sent, _: rig.pause(sent.id, paused=True),
     Event.DRAIN: drain,
-    Event.CANCELLATION: lambda rig, sent, _: sent.cancel(),
-    Event.EXCLUSIVE_CANCELLATION: lambda rig, sent, _: sent.cancel(),
 }
 IS_OVER = {
     Event.HAND_BACK: lambda attempt: not attempt.is_executing,
@@ -129,12 +130,16 @@ def test_how_long_an_event_waits_for_a_step(tmp_path, event, demand):
         elif event is Event.GROUP_FAILURE:
             async with asyncio.TaskGroup() as group:
                 group.create_task(fail())
-        elif event is not Event.END:
+        elif event is Event.END:
+            raise TerminalError("no")
+        elif event is Event.GROUP_END:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(refuse())
+        else:
             await ctx.signal("never", bool)
 
-    is_object = event in (Event.END, Event.EXCLUSIVE_CANCELLATION)
     body = beside_a_step(demand, then)
-    seconds = first_attempt(tmp_path, body, is_object=is_object, act=ACTS.get(event), is_over=IS_OVER.get(event))
+    seconds = first_attempt(tmp_path, body, act=ACTS.get(event), is_over=IS_OVER.get(event))
     assert seconds == SECONDS[event][DEMANDS.index(demand)]
 
 
@@ -143,14 +148,14 @@ def test_a_step_that_has_used_up_its_attempts_waits_like_a_pause(tmp_path, deman
     assert first_attempt(tmp_path, beside_a_step(demand, lambda ctx: ctx.run(fail))) == seconds
 
 
-def test_a_step_that_a_task_group_has_cancelled_gets_a_minute(tmp_path):
+def test_a_step_that_a_task_group_has_cancelled_may_finish(tmp_path):
     async def body(ctx):
         async with asyncio.TaskGroup() as group:
             group.create_task(ctx.run(stubborn))
             await ctx.sleep(0.1)
             group.create_task(fail())
 
-    assert first_attempt(tmp_path, body) == 60
+    assert first_attempt(tmp_path, body) == LONG
 
 
 @pytest.mark.parametrize(("changes", "seconds"), [([True, False], LONG), ([True, False, True], 80)])
@@ -268,21 +273,13 @@ def builds(tmp_path, guard, *, is_thread=False, is_awaited=False, cleanup=10, st
             except Cancelled:
                 if then in ("sleep", "sleep and cancel"):
                     await ctx.sleep(6)
-                elif then == "send":
-                    ctx.send(tell)
                 raise
-
-    others = Service("others")
-
-    @others.handler
-    async def tell(ctx: Context) -> None:
-        await ctx.run(note, "told")
 
     async def scenario(rig):
         rigs.append(rig)
         if is_awaited:
             rig.threads = LockstepThreads(rig._loop, rig.app.steps.threads.part("tools", 1))
-        await rig.deploy([service, others], take_over=False)
+        await rig.deploy([service], take_over=False)
         target = rebuild["shop"] if guard == "key" else rebuild
         deadline = 1 if stop == "deadline" else 5 if then == "deadline" else None
         first = await rig.client.options(deadline=deadline).send(target, True)
@@ -316,39 +313,38 @@ def test_the_next_run_begins_after_the_cleanup_of_a_coroutine(tmp_path, guard, s
     ("guard", "stop", "answered", "next_run"),
     [
         ("key", "cancel", 11, 11),
-        ("key", "deadline", 1, 11),
+        ("key", "deadline", 11, 11),
         ("key", "timeout", 1, 11),
-        ("handler's limit", "cancel", 1, 11),
-        ("step's limit", "deadline", 1, 11),
-        (None, "cancel", 1, 0),
+        ("handler's limit", "cancel", 11, 11),
+        ("step's limit", "deadline", 11, 11),
+        (None, "cancel", 11, 0),
     ],
 )
-def test_a_thread_delays_only_the_answer_of_a_cancelled_object(tmp_path, guard, stop, answered, next_run):
+def test_a_thread_delays_the_answer_unless_the_handler_has_given_it_up(tmp_path, guard, stop, answered, next_run):
     assert builds(tmp_path, guard, is_thread=True, stop=stop) == {"cleaned": 11, "next": next_run, "answered": answered}
 
 
 @pytest.mark.parametrize("is_thread", [False, True])
-@pytest.mark.parametrize(("then", "second"), [(None, 31), ("cancel", 5), ("kill", 5), ("reconnect", 35)])
+@pytest.mark.parametrize(("then", "second"), [(None, 301), ("cancel", 5), ("kill", 5), ("reconnect", 305)])
 def test_the_wait_for_a_long_cleanup_ends_and_leaves_it_running(tmp_path, is_thread, then, second):
-    times = builds(tmp_path, "key", is_thread=is_thread, cleanup=100, then=then)
-    next_run = 101 if is_thread and then != "kill" else second
-    assert times == pytest.approx({"cleaned": 101, "next": next_run, "answered": second}, abs=1)
+    times = builds(tmp_path, "key", is_thread=is_thread, cleanup=350, then=then)
+    assert times == pytest.approx({"cleaned": 351, "next": second, "answered": second}, abs=1)
 
 
-@pytest.mark.parametrize(("cleanup", "next_run"), [(10, 11), (100, 31)])
-@pytest.mark.parametrize(("stop", "then"), [("cancel", None), ("cancel", "sleep"), ("deadline", None)])
+@pytest.mark.parametrize(("cleanup", "second"), [(10, 11), (350, 301)])
+@pytest.mark.parametrize("stop", ["cancel", "deadline"])
 @pytest.mark.parametrize("guard", ["handler's limit", "step's limit", "hold"])
-def test_the_thread_of_a_cancelled_tool_keeps_its_permits_for_a_time(tmp_path, guard, stop, then, cleanup, next_run):
-    times = builds(tmp_path, guard, is_thread=True, is_awaited=True, cleanup=cleanup, stop=stop, then=then)
-    assert times == {"cleaned": 1 + cleanup, "next": next_run, "answered": 7 if then else 1}
+def test_the_thread_of_a_cancelled_tool_keeps_its_permits_for_a_time(tmp_path, guard, stop, cleanup, second):
+    times = builds(tmp_path, guard, is_thread=True, is_awaited=True, cleanup=cleanup, stop=stop)
+    assert times == {"cleaned": 1 + cleanup, "next": second, "answered": second}
 
 
-def test_the_end_does_not_interrupt_a_cleanup_that_has_begun(tmp_path):
-    assert builds(tmp_path, "key", then="sleep") == {"cleaned": 11, "next": 11, "answered": 11}
+def test_the_cleanup_of_the_handler_follows_that_of_its_step(tmp_path):
+    assert builds(tmp_path, "key", then="sleep") == {"cleaned": 11, "next": 17, "answered": 17}
 
 
 def test_no_wait_begins_after_a_second_cancellation(tmp_path):
-    assert builds(tmp_path, "key", is_thread=True, then="sleep and cancel")["answered"] == 5
+    assert builds(tmp_path, "key", is_thread=True, cleanup=100, then="sleep and cancel")["answered"] == 11
 
 
 @pytest.mark.parametrize("guard", ["key", "handler's limit"])
@@ -356,12 +352,8 @@ def test_a_handler_that_has_given_up_a_step_answers_on_time(tmp_path, guard):
     assert builds(tmp_path, guard, stop="timeout")["answered"] == 1
 
 
-def test_a_deadline_ends_the_wait_for_a_cancelled_thread(tmp_path):
-    assert builds(tmp_path, "key", is_thread=True, then="deadline")["answered"] == 5
-
-
-def test_the_last_commands_of_the_handler_do_not_wait(tmp_path):
-    assert builds(tmp_path, "key", then="send") == {"told": 1, "cleaned": 11, "next": 11, "answered": 11}
+def test_a_deadline_soon_after_a_cancellation_does_not_end_the_wait(tmp_path):
+    assert builds(tmp_path, "key", is_thread=True, then="deadline")["answered"] == 11
 
 
 @pytest.mark.parametrize("is_thread", [False, True])
@@ -438,9 +430,10 @@ def test_the_end_does_not_wait_again_for_a_thread_that_a_saga_has_left(tmp_path)
         sent = await rig.client.send(order["a"])
         await asyncio.sleep(0.5)
         await sent.cancel()
+        await asyncio.sleep(500)
         with pytest.raises(TerminalError):
             await sent.result()
-        assert round(now(), -1) == 300
+        assert round(now(), -1) == 600  # the waits of the cancellation and of the saga
 
     play(scenario, 0, tmp_path)
 
@@ -486,8 +479,8 @@ async def test_a_test_may_block_a_cancelled_step_until_it_has_seen_the_end(monke
         may_end.set()
 
 
-@pytest.mark.parametrize(("options", "tries"), [({}, 1), ({"limit": 1}, 2)])
-def test_a_changed_default_never_queues_its_retry_behind_its_own_thread(tmp_path, options, tries):
+@pytest.mark.parametrize(("options", "second"), [({}, 60), ({"limit": 1}, LONG)])
+def test_a_changed_default_is_built_anew_even_if_that_queues_behind_its_own_thread(tmp_path, options, second):
     service, rigs, outages = Service("jobs", **options), [], [ConnectionError()]
 
     @service.handler
@@ -504,6 +497,6 @@ def test_a_changed_default_never_queues_its_retry_behind_its_own_thread(tmp_path
     async def scenario(rig):
         rigs.append(rig)
         await rig.deploy([service], take_over=False)
-        assert (await rig.client.call(job), round(now(), -1)) == (tries, 60)
+        assert (await rig.client.call(job), round(now(), -1)) == (1, second)
 
     play(scenario, 0, tmp_path)

@@ -226,7 +226,7 @@ class Execution:
 
     def cancel(self) -> None:
         self._abandon_thread()
-        if self._task is not None:
+        if self._task is not None and self._interruption is not _RAISED:  # Otherwise it is cleaning up.
             self._task.cancel()
         self._release_thread()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from contextlib import nullcontext
 
 import pytest
 import sentry_sdk
@@ -173,7 +174,7 @@ class SlowOnce:
 
 
 @pytest.mark.parametrize(
-    ("option", "ending", "is_logged"),
+    ("option", "ending", "counts"),
     [
         ("timeout", lambda: None, True),
         ("heartbeat_timeout", lambda: None, True),
@@ -185,16 +186,16 @@ class SlowOnce:
         ("timeout", lambda: 1 / 0, False),
     ],
 )
-async def test_a_late_finish_is_logged_and_its_result_discarded(jobs, errors_of, option, ending, is_logged):
+async def test_a_late_success_counts_unless_the_task_knew_of_its_timeout(jobs, errors_of, option, ending, counts):
     slow = SlowOnce(ending)
     export = slow.task_of(jobs, **{option: 0.05})
     async with Engine([jobs]) as engine:
         job = await engine.send(export)
         await until(lambda: engine._driver.app.steps.abandoned.threads)
         await slow.finish(engine)
-        with pytest.raises(TerminalError, match="retried"):
+        with nullcontext() if counts else pytest.raises(TerminalError, match="retried"):
             await job.result()
-    assert ["raises=TimeoutError" in each.getMessage() for each in errors_of(job)] == [True] * is_logged
+    assert errors_of(job) == []
 
 
 @pytest.mark.parametrize("options", [{}, {"raises": TimeoutError}, {"at_most_once": True}, ONE_ATTEMPT])

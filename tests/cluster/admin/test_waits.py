@@ -299,14 +299,12 @@ def test_more_failures_than_attempts_are_explained(failures: int, words: str) ->
     assert words in explained.causes[0].text
 
 
-@pytest.mark.parametrize(("wait", "way_out"), [(StepWait.STOPPING, "second `cancel`"), (StepWait.ENDING, "a `cancel`")])
-def test_the_wait_for_a_step_that_was_asked_to_stop_names_its_way_out(
-    wait: StepWait.Kind.ValueType, way_out: str
-) -> None:
+@pytest.mark.parametrize("wait", [StepWait.STOPPING, StepWait.ENDING])
+def test_the_wait_for_a_step_that_was_asked_to_stop_names_its_way_out(wait: StepWait.Kind.ValueType) -> None:
     explained = pb.ExplainedInvocation(causes=[pb.Cause(kind=pb.Cause.STEP, name="charge", step_wait=wait)])
     put_into_words(explained)
     assert "asked to stop" in explained.causes[0].text
-    assert way_out in explained.causes[0].remedy
+    assert "second `cancel`" in explained.causes[0].remedy
 
 
 async def test_a_cycle_that_a_signal_can_end_is_no_deadlock(work: Work) -> None:

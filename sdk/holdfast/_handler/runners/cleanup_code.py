@@ -85,10 +85,14 @@ def waiting_frames(awaitable: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, and of all that it awaits."""
     while awaitable is not None:
         if type(awaitable).__name__ in ("async_generator_asend", "async_generator_athrow"):  # These have no attributes.
-            awaitable = next((each for each in gc.get_referents(awaitable) if type(each) is AsyncGeneratorType), None)
+            awaitable = next(filter(_is_generator, gc.get_referents(awaitable)), None)
         if (frame := _first_of(awaitable, "cr_frame", "ag_frame", "gi_frame")) is not None:
             yield frame
         awaitable = _first_of(awaitable, "cr_await", "ag_await", "gi_yieldfrom")
+
+
+def _is_generator(value: object) -> bool:
+    return type(value) is AsyncGeneratorType
 
 
 def _first_of(value: object, *attributes: str) -> Any:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import cached_property
 from inspect import unwrap
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
-from typing import Any
+from typing import Any, cast
 
 from holdfast._handler.sameness.mutable_data import SCALARS, bound_members, class_of, is_module_level, nature_of_class
 from holdfast._handler.sameness.walk import bindings_of
@@ -80,7 +80,7 @@ class LastingValues:
         if kind is FunctionType:
             return bound_members(value)
         if issubclass(kind, type):
-            return [*vars(value).values()] if package_of(value) == self.app else []
+            return [*cast("dict[str, Any]", vars(value)).values()] if package_of(value) == self.app else []
         if issubclass(kind, (ModuleType, *_RUNNING_CODE)) or nature_of_class(kind, self.app) == "handle":
             return []
         return gc.get_referents(value)

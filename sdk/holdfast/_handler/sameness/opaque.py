@@ -10,7 +10,7 @@ from functools import lru_cache
 from hashlib import sha256
 from os import DirEntry
 from struct import Struct
-from typing import Any
+from typing import Any, cast
 
 from holdfast._handler.sameness.fingerprint import BYTES_PER_MEMBER, Fingerprint, Reader
 from holdfast._handler.sameness.mutable_data import class_of, nature_of_class, wraps_file
@@ -45,7 +45,8 @@ class OpaqueReader(Reader):
             return [value.digest()]
         for name in _SIZES:
             size: Any = getattr(value, name, 0)
-            self._count(int(size() if callable(size) else size) // BYTES_PER_MEMBER)
+            size = cast("Any", size() if callable(size) else size)
+            self._count(int(size) // BYTES_PER_MEMBER)
         reduced = value.__reduce_ex__(4)
         return [*reduced[1:3], *(list(members or ()) for members in reduced[3:5])]
 

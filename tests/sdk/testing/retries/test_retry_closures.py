@@ -122,6 +122,12 @@ def scale(sales: Any) -> int:
     return int(sales["cents"][0])
 
 
+def cases(kinds) -> list[Any]:
+    """The quick tests run without the libraries for tables."""
+    with_tables = {"table", "Polars", "numpy's generator", "numpy's array", "state in C", "huge frame"}
+    return [pytest.param(kind, marks=[pytest.mark.slow] * (kind in with_tables)) for kind in kinds]
+
+
 def frame(rows: int = 1) -> Any:
     polars = import_module("polars")
     return polars.select(cents=polars.int_range(rows))
@@ -232,7 +238,7 @@ def failing_once(house: Warehouse, read: Reader, seconds: int = 0) -> Callable[[
     return send
 
 
-@pytest.mark.parametrize("kind", CHANGING)
+@pytest.mark.parametrize("kind", cases(CHANGING))
 def test_a_retry_waits_for_a_replay_if_its_step_has_changed_a_bound_value(house, kind) -> None:
     async def body(ctx: Context) -> None:
         await asyncio.gather(ctx.run(failing_once(house, CHANGING[kind]())), ctx.run(asyncio.sleep, 70))
@@ -241,7 +247,7 @@ def test_a_retry_waits_for_a_replay_if_its_step_has_changed_a_bound_value(house,
     assert retry == (70, first)
 
 
-@pytest.mark.parametrize("kind", READING)
+@pytest.mark.parametrize("kind", cases(READING))
 def test_a_reader_is_retried_beside_a_step_that_waits_for_it(house, caplog, kind) -> None:
     async def body(ctx: Context) -> None:
         await asyncio.gather(ctx.run(failing_once(house, READING[kind]())), ctx.run(house.is_loaded.wait))
@@ -390,7 +396,7 @@ def test_the_closure_of_a_step_that_began_alone_is_protected_during_a_cleanup(ho
     assert [content for _, content in house.run(body, cancel_at=2)] == [b"1900"] * 2
 
 
-@pytest.mark.parametrize("kind", ["huge", "huge frame", "compressor", "protobuf's map", "registered", "memo"])
+@pytest.mark.parametrize("kind", cases(["huge", "huge frame", "compressor", "protobuf's map", "registered", "memo"]))
 def test_a_doubt_does_not_block_a_retry_for_ever(house, caplog, kind) -> None:
     async def body(ctx: Context) -> None:
         read = {

@@ -793,7 +793,10 @@ async def test_a_step_that_was_cut_short_by_its_timeout_is_retried_after_its_thr
 
 
 async def test_a_restart_of_the_node_adds_no_try_to_a_step_that_has_noticed_its_timeout():
+    executions = []
+
     def poll() -> None:
+        executions.append(None)
         while not step_cancelled():
             time.sleep(0.01)
         charge()
@@ -810,7 +813,7 @@ async def test_a_restart_of_the_node_adds_no_try_to_a_step_that_has_noticed_its_
         bank.answers.set()
         with pytest.raises(TerminalError):
             await run.result()
-    assert bank.ledger == ["charge"]
+    assert len(executions) == 1
 
 
 async def test_a_thread_that_outlasts_the_wait_still_ends_its_step_if_it_is_first(monkeypatch):

@@ -802,7 +802,7 @@ async def test_a_restart_of_the_node_adds_no_try_to_a_step_that_has_noticed_its_
         charge()
 
     async def code(ctx: Context) -> None:
-        await ctx.step(timeout=0.2, retry=RetryPolicy(max_attempts=1))(poll)
+        await ctx.step(timeout=0.2, retry=RetryPolicy(max_attempts=2))(poll)
 
     services, handler = served(code)
     async with Engine(services, replay="never") as engine:
@@ -813,7 +813,7 @@ async def test_a_restart_of_the_node_adds_no_try_to_a_step_that_has_noticed_its_
         bank.answers.set()
         with pytest.raises(TerminalError):
             await run.result()
-    assert len(executions) == 1
+    assert len(executions) == 2
 
 
 async def test_a_thread_that_outlasts_the_wait_still_ends_its_step_if_it_is_first(monkeypatch):

@@ -73,7 +73,7 @@ AFTER_MAIN_TASK = {
 class TaskCancellation:
     """The cancellations of one attempt under `TASK_RULES`. The loop must be the running one.
 
-    Only `deliver` and `wind_down` change the phase, by the two tables above.
+    Only `_pass_on` and `wind_down` change the phase, by the two tables above.
     """
 
     def __init__(self, journal: Journal, loop: InvocationLoop, calls: OpenCalls) -> None:

@@ -122,9 +122,15 @@ def scale(sales: Any) -> int:
     return int(sales["cents"][0])
 
 
+def double_the_last(cents: Any) -> int:
+    cents[99_999] *= 2
+    return int(cents[99_999])
+
+
 def cases(kinds) -> list[Any]:
     """The quick tests run without the libraries for tables."""
     with_tables = {"table", "Polars", "numpy's generator", "numpy's array", "state in C", "huge frame"}
+    with_tables |= {"long array", "long series"}
     return [pytest.param(kind, marks=[pytest.mark.slow] * (kind in with_tables)) for kind in kinds]
 
 
@@ -195,6 +201,8 @@ CHANGING: dict[str, Callable[[], Reader]] = {
     "Polars": lambda: using(frame(), lambda sales: sales.extend(sales.clone()).height),
     "random": lambda: random.Random(1).random,
     "numpy's generator": lambda: using(import_module("numpy").random.default_rng(1), lambda draw: draw.random()),
+    "long array": lambda: using(import_module("numpy").ones(100_000), double_the_last),
+    "long series": lambda: using(import_module("pandas").Series([1.0] * 100_000), double_the_last),
     "numpy's array": lambda: using(import_module("numpy").ones(2), lambda cents: cents.__imul__(2).sum()),
     "array": lambda: array.array("i", [1, 2]).pop,
     "bytearray": lambda: bytearray(b"12").pop,

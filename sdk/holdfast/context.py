@@ -200,8 +200,9 @@ class ExecutionOptions(TypedDict, total=False):
     timeout: Duration | None
     """The time limit for each execution of the step. An execution that takes longer fails with a TimeoutError and is
     retried like any other failure. An ``async def`` is cancelled, and a ``def`` continues in its thread. The retry
-    waits for the step's threads, for up to ten times the timeout, kept between 5 s and 5 minutes. If a ``def`` succeeds
-    meanwhile, without having seen `holdfast.step_cancelled`, that is the step's result.
+    waits for the step's threads, for up to ten times the timeout, but at least 5 s. That time doubles with each
+    failure, and never exceeds 5 minutes. If a ``def`` succeeds meanwhile, without having seen
+    `holdfast.step_cancelled`, that is the step's result.
 
     If the step has a ``max_duration``, that wait takes at most half of what remains. Afterwards both executions run at
     once, and the app logs a warning. If ``replace_hung_after`` replaces the process, the retry begins when that process

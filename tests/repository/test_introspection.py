@@ -25,7 +25,8 @@ ALLOWED = {
     "holdfast._handler.checks.missing_await": {"bytecode", "frames"},
     # This leaves the variables that a step assigns to out of a comparison.
     "holdfast._handler.sameness.walk": {"bytecode"},
-    # Nothing but its frame shows that code is in `finally` after a success. This only lets cleanup pass a cancellation.
+    # Nothing but its frame shows that code is in `finally` after a success. This only lets cleanup pass a cancellation,
+    # and a step keep the success of its last thread.
     "holdfast._handler.runners.cleanup_code": {"bytecode", "frames"},
     # This only lets the process exit beside a hung call in an executor of the application.
     "holdfast_proto.system.pool_threads": {"frames", "tracing"},

@@ -1,10 +1,12 @@
-"""The lines of ``finally`` and ``except``, as the bytecode shows them, for random nests of statements."""
+"""What the bytecode shows of cleanup and of further awaits, for random nests of statements."""
 
+import asyncio
 import random
+from contextlib import suppress
 
 import pytest
 
-from holdfast._handler.runners.cleanup_code import handler_lines
+from holdfast._handler.runners.cleanup_code import handler_lines, is_at_last_await
 
 CLAUSES = [
     ["try:", "finally:"],
@@ -42,3 +44,83 @@ def test_exactly_the_calls_in_the_clauses_are_found(seed, clauses):
         found = handler_lines(compile(source, "<program>", "exec").co_consts[0], only_finally=len(clauses) == 1)
         calls = {number: is_cleanup for number, (_, is_cleanup) in enumerate(lines, 1) if is_cleanup is not None}
         assert {number: number in found for number in calls} == calls, source
+
+
+class Program:
+    """Runs a block with random conditions, and notes what it calls."""
+
+    def __init__(self, source, dice):
+        self.dice, self.events = dice, []
+        names = {name: getattr(self, name) for name in ("work", "flag", "items")}
+        names |= {"manager": lambda: self, "kinds": lambda: KeyError, "asyncio": asyncio}
+        exec(source, names)  # noqa: S102
+        self.coroutine = names["handler"]()
+
+    def work(self):
+        self.events.append("call")
+        return self
+
+    def __await__(self):
+        yield
+
+    def result(self): ...
+
+    def flag(self):
+        return self.dice.random() < 0.5
+
+    async def items(self):
+        while await self or self.flag():
+            yield
+
+    def __enter__(self): ...
+
+    def __exit__(self, *_):
+        self.work()
+
+    async def __aenter__(self): ...
+
+    async def __aexit__(self, *_):
+        await self
+
+    def resume(self, error=None):
+        """Return whether it waits again."""
+        self.events.clear()
+        with suppress(StopIteration, KeyError, asyncio.CancelledError):
+            self.coroutine.throw(error) if error else self.coroutine.send(None)
+            return True
+        return False
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("error", [None, KeyError, asyncio.CancelledError])
+def test_nothing_is_awaited_or_cleaned_up_after_a_last_await(seed, error):
+    dice, found = random.Random(seed), 0
+    for _ in range(150):
+        source = "\n".join(["async def handler():", *(text for text, _ in block(dice, 1, False, ()))])
+        program = Program(source, dice)
+        while program.resume():
+            if is_at_last_await(program.coroutine.cr_frame):
+                found += 1
+                assert not program.resume(error), source
+                assert error is not asyncio.CancelledError or not program.events, source
+                break
+    assert found > 10
+
+
+@pytest.mark.parametrize(
+    ("body", "is_last"),
+    [
+        ("return await work()", True),
+        ("value = await work()\nwith manager():\n  return value", True),
+        ("if 1 > 0:\n  return await work()\nawait work()", True),
+        ("try:\n  await work()\nexcept (KeyError, Exception) as error:\n  raise OSError from error", True),
+        ("try:\n  await work()\nexcept asyncio.CancelledError:\n  work()", False),
+        ("try:\n  await work()\nexcept (KeyError, BaseException):\n  work()", False),
+        ("try:\n  await work()\nexcept KeyError:\n  await work()", False),
+        ("for _ in range(2):\n  await work()", False),
+    ],
+)
+def test_a_last_await_is_found(body, is_last):
+    program = Program("async def handler():\n " + body.replace("\n", "\n "), None)
+    program.resume()
+    assert is_at_last_await(program.coroutine.cr_frame) == is_last

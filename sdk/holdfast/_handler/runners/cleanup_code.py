@@ -19,6 +19,9 @@ from holdfast._handler.diagnostics.location import OWNERS
 
 _EXITS = ("__exit__", "__aexit__")
 _MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
+_AWAITS = ("GET_AWAITABLE", "GET_ANEXT")
+_NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_CANCELLATIONS = ("CancelledError", "BaseException")
 
 
 class CleanupTest:
@@ -71,6 +74,49 @@ def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
+def is_at_last_await(frame: FrameType) -> bool:
+    """Return whether a suspended frame will await nothing more, and has no cleanup that a CancelledError would run."""
+    bytecode: Any = dis.Bytecode(frame.f_code)
+    instructions = {each.offset: each for each in bytecode}
+    targets = _exception_targets(bytecode)
+    at = max(offset for offset in instructions if offset <= frame.f_lasti)
+    return not (_cleans_up(instructions, targets, at) or _may_await(instructions, targets, at))
+
+
+def _cleans_up(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
+    while at in targets:
+        at = targets[at]
+        if instructions[at].opname == "PUSH_EXC_INFO":
+            handler = [each for offset, each in instructions.items() if targets.get(offset) == targets[at]]
+            if not any(each.opname in _MATCHES for each in handler) or any(
+                each.argval in _CANCELLATIONS for each in handler
+            ):
+                return True
+    return False
+
+
+def _may_await(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
+    following = dict(pairwise(instructions))
+    pending, reached = [at], set[int]()
+    while pending:
+        if (at := pending.pop()) in reached:
+            continue
+        reached.add(at)
+        instruction = instructions[at]
+        if at in targets:
+            pending.append(targets[at])
+        if instruction.opcode in dis.hasjrel:
+            pending.append(instruction.argval)
+        if not instruction.opname.startswith(_NO_SUCCESSOR):
+            pending.append(following[at])
+    return any(instructions[offset].opname in _AWAITS for offset in reached)
+
+
+def _exception_targets(bytecode: Any) -> dict[int, int]:
+    """Return where an error leads from each offset."""
+    return {at: entry.target for entry in bytecode.exception_entries for at in range(entry.start, entry.end, 2)}
+
+
 def running_frames(outermost: CodeType, thread: int | None = None) -> list[FrameType]:
     """Return the frames of this thread or another that a call of the code has led to, outermost first."""
     frames: list[FrameType] = []
@@ -107,7 +153,7 @@ def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
     begins with PUSH_EXC_INFO, and its instructions are those from which an error leads to where that one's does."""
     bytecode: Any = dis.Bytecode(code)
     instructions = [each for each in bytecode if each.opname not in ("NOP", "EXTENDED_ARG")]
-    targets = {at: entry.target for entry in bytecode.exception_entries for at in range(entry.start, entry.end, 2)}
+    targets = _exception_targets(bytecode)
     skipped = ("POP_TOP", "WITH_EXCEPT_START") if only_finally else ("WITH_EXCEPT_START",)
     starts = [(first, second) for first, second in pairwise(instructions) if first.opname == "PUSH_EXC_INFO"]
     entries = {first.offset: targets[first.offset] for first, _ in starts}

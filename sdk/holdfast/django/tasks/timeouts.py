@@ -44,7 +44,7 @@ async def wait_for_thread(ctx: Context, result_id: str, timeout_seconds: float) 
 
     async def wait() -> None:
         try:
-            async with asyncio.timeout(full_thread_wait_seconds(timeout_seconds, steps.hard_limit_seconds)):
+            async with asyncio.timeout(full_thread_wait_seconds(timeout_seconds, 0, steps.hard_limit_seconds)):
                 await steps.abandoned.wait(invocation_id, _ALL_STEPS, also_outlasted=False)
         except TimeoutError:
             logger.warning("task %s is retried although its thread still runs; see --replace-hung-after", result_id)

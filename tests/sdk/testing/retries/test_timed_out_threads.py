@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -98,15 +99,17 @@ async def test_the_wait_survives_a_restart_of_the_node(bank: Bank) -> None:
     assert bank.calls == 1
 
 
-async def test_threads_that_never_end_delay_a_step_only_once(
+async def test_the_wait_for_threads_that_never_end_doubles_up_to_its_limit(
     bank: Bank, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(retry_rules, "THREAD_WAIT_TIMEOUTS", 0)
+    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MIN", 0.01)
+    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MAX", 0.03)
     bank.slow_calls = 3
     service, pay = paying(bank.charge, {})
     async with Engine([service]) as engine:
         assert await engine.call(pay) == "charged"
-    assert bank.waits == 1
+    assert re.findall(r"waits up to (\S+) s", caplog.text) == ["0.01", "0.02", "0.03"]
     assert "is retried although" in caplog.text
 
 

@@ -70,7 +70,9 @@ def export() -> str:
 
 
 async def in_thread() -> str:
-    return await asyncio.to_thread(charge)
+    payment = await asyncio.to_thread(charge)
+    await asyncio.sleep(0)
+    return payment
 
 
 async def in_own_executor() -> str:

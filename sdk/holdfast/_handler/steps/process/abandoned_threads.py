@@ -150,9 +150,6 @@ class AbandonedThreads:
         """Return whether one of these steps has left anything. A handler's thread may call this too."""
         return any(each.step in steps for each in list(self._of(invocation_id).values()))
 
-    def has_outlasted(self, invocation_id: str, step: int) -> bool:
-        return any(each.step == step and each.has_outlasted_wait for each in self._of(invocation_id).values())
-
     def step_names(self, invocation_id: str) -> dict[int, str]:
         """Return the names of the steps that have left anything, by completion id."""
         return {each.step: each.step_name for each in self._of(invocation_id).values()}

@@ -21,6 +21,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
+from itertools import takewhile
 from threading import current_thread, local
 from types import BuiltinMethodType
 from typing import Any, ParamSpec, Protocol, TypeVar
@@ -29,8 +30,9 @@ from weakref import WeakSet
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import is_called_by_user
+from holdfast._handler.runners.cleanup_code import is_at_last_await, waiting_frames
 from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
-from holdfast_proto.system.asyncio_internals import custom_executor, running_loop
+from holdfast_proto.system.asyncio_internals import awaited_future, custom_executor, running_loop
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -56,6 +58,8 @@ STEP_POOL: ContextVar[tuple[_Executor, str] | None] = ContextVar("holdfast_step_
 """The executor whose step runs in this context, and that step's name."""
 LEFT_CALLS: WeakSet[Future[Any]] = WeakSet()
 """The calls in the application's executors that their steps no longer await."""
+_AWAITED: dict[asyncio.Future[Any], _FollowedExecutor] = {}
+"""The calls of steps, by the futures that `run_in_executor` has returned, until those are done."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
 _thread_state = local()
@@ -115,7 +119,7 @@ class StepThreads(ThreadPoolExecutor):
         job = Job(step_name)
         # A framework calls a `def` tool in the same way in which an `async def` tool starts a thread of its own.
         calls = FUNCTION_CALLS.get() if self._calls_functions and not is_called_by_user() else None
-        call = _Call[T](part, job, _abandonment(executor, step_name), calls)
+        call = _Call[T](part, job, _abandonment(executor, step_name), calls or FunctionCalls())
         function = partial(_call_with_daemon_default, partial(fn, *args, **kwargs), current_thread().daemon)
         part.reserve(job, partial(call.start, function, min(depth + 1, DEPTH_MAX)))
         return call
@@ -134,38 +138,67 @@ def follow_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
 def _run_in_executor(run: Callable[..., Any], executor: Executor | None, func: Callable[..., Any], *args: Any) -> Any:
     """The loop's look-ups of host names have no effect, and must not queue behind calls that hang."""
     found = _step_pool()
-    if found is None or isinstance(executor, StepThreads) or func in (socket.getaddrinfo, socket.getnameinfo):
+    if found is None or func in (socket.getaddrinfo, socket.getnameinfo):
         return run(executor, func, *args)
-    if executor is None and (executor := custom_executor(found[0].loop)) is None:
-        return run(_DEFAULT_THREADS, func, *args)
-    followed = _FollowedExecutor(executor)
+    followed = _FollowedExecutor(executor or custom_executor(found[0].loop) or _DEFAULT_THREADS)
     awaited = run(followed, func, *args)
-    awaited.add_done_callback(partial(followed.count_if_running, _abandonment(*found)))
+    _AWAITED[awaited] = followed
+    awaited.add_done_callback(partial(followed.end_wait, _abandonment(*found)))
     return awaited
 
 
+def last_awaited_call(task: asyncio.Task[Any], called_from: str) -> FunctionCalls | None:
+    """Return the call for which a step's task waits, if it has begun and the step has nothing else to await or stop.
+
+    The module ``called_from`` has called the step's function."""
+    awaited = awaited_future(task)
+    if awaited is None or awaited not in _AWAITED:
+        return None
+    frames = reversed([*waiting_frames(task.get_coro())])
+    is_last = all(
+        map(is_at_last_await, takewhile(lambda frame: frame.f_globals.get("__name__") != called_from, frames))
+    )
+    return _AWAITED[awaited].begun_call() if is_last else None
+
+
 class _FollowedExecutor(Executor):
-    """Passes one call on to an executor of the application."""
+    """Passes one call on to an executor. Any but `StepThreads` has no job for it, so this makes one on demand."""
 
     def __init__(self, executor: Executor) -> None:
         self._executor = executor
+        self._job: Job | None = None
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         self._call = call = self._executor.submit(fn, *args, **kwargs)
         return call
 
-    def count_if_running(self, on_abandoned: Callable[[Job], None], awaited: asyncio.Future[Any]) -> None:
-        if self._call.done():
-            return
-        job, loop = Job("a call in the application's executor"), awaited.get_loop()
+    def begun_call(self) -> FunctionCalls | None:
+        call = self._call
+        if call.cancelled() or not (call.running() or call.done()):
+            return None
+        if isinstance(call, _Call):
+            return call.calls
+        calls = FunctionCalls()
+        if call.running():
+            calls.add(self._own_job())
+        return calls
 
-        def report_end(_: object) -> None:
-            with suppress(RuntimeError):  # The loop is closed, so nothing waits for the call.
-                loop.call_soon_threadsafe(job.end, context=Context())
+    def end_wait(self, on_abandoned: Callable[[Job], None], awaited: asyncio.Future[Any]) -> None:
+        del _AWAITED[awaited]
+        if not (isinstance(self._call, _Call) or self._call.done()):
+            LEFT_CALLS.add(self._call)
+            on_abandoned(self._own_job())
 
-        LEFT_CALLS.add(self._call)
-        on_abandoned(job)
-        self._call.add_done_callback(report_end)
+    def _own_job(self) -> Job:
+        if self._job is None:
+            self._job = Job("a call in the application's executor")
+            self._call.add_done_callback(partial(_report_end, asyncio.get_running_loop(), self._job))
+        return self._job
+
+
+def _report_end(loop: asyncio.AbstractEventLoop, job: Job, _: object) -> None:
+    with suppress(RuntimeError):  # The loop is closed, so nothing waits for the call.
+        loop.call_soon_threadsafe(job.end, context=Context())
 
 
 def _step_pool() -> tuple[_Executor, str] | None:
@@ -198,28 +231,27 @@ class _Call(Future[T]):
     """The future of one call. Cancelling it withdraws a call that waits, and abandons one that runs."""
 
     def __init__(
-        self, pool: WorkerThreads, job: Job, on_abandoned: Callable[[Job], None], calls: FunctionCalls | None
+        self, pool: WorkerThreads, job: Job, on_abandoned: Callable[[Job], None], calls: FunctionCalls
     ) -> None:
         super().__init__()
-        self._calls = calls
+        self.calls = calls
         self._pool = pool
         self._job = job
         self._on_abandoned = on_abandoned
 
     def start(self, function: Callable[[], T], depth: int, job: Job) -> None:
-        if self._calls is not None:
-            self._calls.add(job)
+        self.calls.add(job)
         self._pool.run(job, partial(self.run, function, depth), lambda: None)
 
     def run(self, function: Callable[[], T], depth: int, job: Job) -> None:
         if not self.set_running_or_notify_cancel():
             return
-        _thread_state.job, _thread_state.calls = job, self._calls
+        _thread_state.job, _thread_state.calls = job, self.calls
         try:
             if (context := _context_of(function)) is not None:
                 context.run(_DEPTH.set, depth)
             result = function()
-            if self._calls is None or not self._calls.is_cut_short:  # Otherwise the step is interrupted while it waits.
+            if not self.calls.is_cut_short:  # Otherwise the step is interrupted while it waits.
                 self.set_result(result)
         except BaseException as error:  # noqa: BLE001 - the caller gets it
             self.set_exception(error)

@@ -42,8 +42,9 @@ from holdfast._handler.steps.model.resources import (
 )
 from holdfast._handler.steps.model.step import CANCELLED, Step, StepDone, StepHolder
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
+from holdfast._handler.steps.process.awaited_threads import last_awaited_call
 from holdfast._handler.steps.process.collector import COLLECTOR
-from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS
+from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
 from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.local_limits import LocalLimit, LocalLimits
 from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
@@ -161,7 +162,13 @@ class Execution:
 
     @property
     def awaits_function(self) -> bool:
-        return (calls := self._context.get(FUNCTION_CALLS)) is not None and bool(calls.running)
+        return self._function_calls() is not None
+
+    def _function_calls(self) -> FunctionCalls | None:
+        """Return the plain functions whose end the step's coroutine is to await, instead of being cancelled."""
+        if (calls := self._context.get(FUNCTION_CALLS)) is not None and calls.running:
+            return calls
+        return None if self._task is None else last_awaited_call(self._task, called_from=__name__)
 
     @property
     def has_got_ctrl_c(self) -> bool:
@@ -233,7 +240,7 @@ class Execution:
     def interrupt(self) -> None:
         if self._interruption is _NOT_REQUESTED:
             self._interruption = _PENDING
-            if (calls := self._context.get(FUNCTION_CALLS)) is not None and calls.running:
+            if (calls := self._function_calls()) is not None:
                 calls.stop(self._raise_interruption)
             else:
                 self._raise_interruption()
@@ -484,7 +491,7 @@ class GuardedExecution(Execution):
             return
         what = f"step {step.name} of {step.invocation.path} ({invocation_id})"
         self._thread_wait = ended = asyncio.Event()
-        if not (self._is_overdue or facilities.abandoned.has_outlasted(invocation_id, step.completion_id)):
+        if not self._is_overdue:
             logger.warning("%s has timed out, and waits up to %.3g s for its thread to end", what, seconds)
             withdraw, timer = when_all_ended(threads, ended.set), facilities.loop.call_later(seconds, ended.set)
             try:
@@ -557,10 +564,8 @@ class GuardedExecution(Execution):
 
     def _awaits_functions(self) -> bool:
         """Put the timeout off while the step's `FunctionCalls` run, as long as a ``def`` step would wait for them."""
-        step, facilities, calls = self._step, self._facilities, self._context.get(FUNCTION_CALLS)
-        if calls is None or not calls.running:
-            return False
-        if facilities.abandoned.has_outlasted(step.invocation.id, step.completion_id):
+        step, facilities, calls = self._step, self._facilities, self._function_calls()
+        if calls is None:
             return False
         try:
             seconds = self._thread_wait_seconds(TimeoutError(f"step {step.name!r} {self._reason}"))

@@ -1,7 +1,8 @@
-"""Lets a step in which a framework awaits a plain ``def``, such as an agent's tool, stop like a ``def`` step.
+"""Lets an ``async def`` step that only wraps a plain ``def`` stop like a ``def`` step.
 
-Cancelling the step's coroutine would not stop that function, and would lose its success. So the execution first waits
-for the thread, and then gives the coroutine a moment to return.
+That function is an agent's tool, or the last thing that the step awaits. Cancelling the step's coroutine would not stop
+it, and would lose its success. So the execution first waits for the thread, and then gives the coroutine a moment to
+return.
 """
 
 from __future__ import annotations

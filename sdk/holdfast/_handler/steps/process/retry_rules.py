@@ -12,9 +12,11 @@ from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast_proto import endpoint_pb2 as ep
 
 THREAD_WAIT_TIMEOUTS = 10
-"""A thread that outlasts this many further timeouts of its step is taken to hang, rather than to be slow."""
+"""A first execution's thread that outlasts this many further timeouts is taken to hang, rather than to be slow."""
 THREAD_WAIT_SECONDS_MIN = 5.0
 """Covers a lost packet or a stalled machine, however short the timeout is."""
+DOUBLINGS_MAX = 16
+"""More than enough to reach the longest wait."""
 IS_REPEATED_AFTER_TIMEOUT: ContextVar[bool] = ContextVar("holdfast_is_repeated_after_timeout", default=False)
 """Whether the handler that issues a step will repeat its work after a timeout, as Django's tasks do."""
 
@@ -48,14 +50,18 @@ def may_retry(step: Step, elapsed_ms: int) -> bool:
     return step.retry is None or not step.retry.exhausted(step.failures, elapsed_ms + (step.requested_ms or 0))
 
 
-def full_thread_wait_seconds(timeout_seconds: float, hard_limit_seconds: float) -> float:
+def full_thread_wait_seconds(timeout_seconds: float, failures: int, hard_limit_seconds: float) -> float:
     """Return how long a retry waits for a thread.
+
+    The wait doubles with each failure. Otherwise a step that is always too slow would act again and again, and never
+    have a result.
 
     The hard time limit ends the thread when its process has finished the other work, which may in turn wait for the
     retry. An earlier retry would run in the next process, where a saga's undos can't wait for the thread."""
     if hard_limit_seconds:
         return hard_limit_seconds + THREAD_WAIT_SECONDS_MAX
-    return min(max(THREAD_WAIT_TIMEOUTS * timeout_seconds, THREAD_WAIT_SECONDS_MIN), THREAD_WAIT_SECONDS_MAX)
+    first = max(THREAD_WAIT_TIMEOUTS * timeout_seconds, THREAD_WAIT_SECONDS_MIN)
+    return min(first * (1 << min(failures, DOUBLINGS_MAX)), THREAD_WAIT_SECONDS_MAX)
 
 
 def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int, hard_limit_seconds: float) -> float:
@@ -73,7 +79,8 @@ def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int, hard_limit
         return 0
     if step.holder is not None and not step.holder.allows_retry(step):
         return 0
-    seconds = full_thread_wait_seconds(policy.timeout_seconds or policy.heartbeat_seconds or 0, hard_limit_seconds)
+    timeout_seconds = policy.timeout_seconds or policy.heartbeat_seconds or 0
+    seconds = full_thread_wait_seconds(timeout_seconds, step.failures, hard_limit_seconds)
     if retry is not None and retry.max_duration is not None:  # The other half of the time is for the retries.
         seconds = min(seconds, (to_ms(retry.max_duration) - elapsed_ms) / 1000 / 2)
     return seconds

@@ -41,6 +41,7 @@ def charge() -> None:
 async def request_charge() -> None:
     """Like a request that was sent, it has its effect even if it is interrupted."""
     await asyncio.to_thread(charge)
+    await asyncio.sleep(0)  # It reads the answer.
 
 
 async def do(what: str) -> None:

@@ -127,6 +127,14 @@ async def test_a_cancelled_handler_gets_the_result(step, interceptors):
     assert await ledger_of_cancelled(step, interceptors=interceptors) == ["charge", "refund p-1"]
 
 
+@pytest.mark.parametrize("step", [in_thread, in_own_executor])
+async def test_the_time_to_return_begins_when_the_thread_has_ended(step, monkeypatch):
+    awaited, stop = [], FunctionCalls.stop
+    monkeypatch.setattr(FunctionCalls, "stop", lambda calls, then: (awaited.extend(calls.running), stop(calls, then)))
+    await ledger_of_cancelled(step)
+    assert [job.has_ended for job in awaited] == [True]
+
+
 @pytest.mark.parametrize("step", [polls, goes_on])
 async def test_a_step_that_has_not_finished_has_no_result_and_begins_nothing(step):
     assert await ledger_of_cancelled(step) == ["charge", "refund None"]

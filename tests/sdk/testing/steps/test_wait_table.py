@@ -297,6 +297,7 @@ def builds(tmp_path, guard, *, is_thread=False, is_awaited=False, cleanup=10, st
         with suppress(TerminalError):
             await first.result()
         note("answered")
+        await asyncio.sleep(cleanup)
         await seconds_until(lambda: {"next", "cleaned"} <= times.keys())
 
     play(scenario, 0, tmp_path)
@@ -331,12 +332,12 @@ def test_the_wait_for_a_long_cleanup_ends_and_leaves_it_running(tmp_path, is_thr
     assert times == pytest.approx({"cleaned": 351, "next": second, "answered": second}, abs=1)
 
 
-@pytest.mark.parametrize(("cleanup", "second"), [(10, 11), (350, 301)])
+@pytest.mark.parametrize(("cleanup", "answered", "second"), [(10, 11, 11), (350, 301, 351), (700, 301, 601)])
 @pytest.mark.parametrize("stop", ["cancel", "deadline"])
 @pytest.mark.parametrize("guard", ["handler's limit", "step's limit", "hold"])
-def test_the_thread_of_a_cancelled_tool_keeps_its_permits_for_a_time(tmp_path, guard, stop, cleanup, second):
+def test_the_thread_of_a_cancelled_tool_keeps_its_permits_for_a_time(tmp_path, guard, stop, cleanup, answered, second):
     times = builds(tmp_path, guard, is_thread=True, is_awaited=True, cleanup=cleanup, stop=stop)
-    assert times == {"cleaned": 1 + cleanup, "next": second, "answered": second}
+    assert times == {"cleaned": 1 + cleanup, "next": second, "answered": answered}
 
 
 def test_the_cleanup_of_the_handler_follows_that_of_its_step(tmp_path):
@@ -348,8 +349,10 @@ def test_no_wait_begins_after_a_second_cancellation(tmp_path):
 
 
 @pytest.mark.parametrize("guard", ["key", "handler's limit"])
-def test_a_handler_that_has_given_up_a_step_answers_on_time(tmp_path, guard):
-    assert builds(tmp_path, guard, stop="timeout")["answered"] == 1
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_a_handler_that_has_given_up_a_step_answers_on_time(tmp_path, guard, is_awaited):
+    times = builds(tmp_path, guard, stop="timeout", is_thread=is_awaited, is_awaited=is_awaited)
+    assert times == {"answered": 1, "cleaned": 11, "next": 11}
 
 
 def test_a_deadline_soon_after_a_cancellation_does_not_end_the_wait(tmp_path):

@@ -558,6 +558,8 @@ class StepWait(_message.Message):
         """A cancellation or a deadline waits for this step, which was asked to stop."""
         ENDING: StepWait._Kind.ValueType  # 5
         """The end of a failed run waits for this step, which was asked to stop."""
+        TIMED_OUT: StepWait._Kind.ValueType  # 6
+        """This step has timed out, and its retry waits for its thread."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: StepWait.Kind.ValueType  # 0
@@ -571,6 +573,8 @@ class StepWait(_message.Message):
     """A cancellation or a deadline waits for this step, which was asked to stop."""
     ENDING: StepWait.Kind.ValueType  # 5
     """The end of a failed run waits for this step, which was asked to stop."""
+    TIMED_OUT: StepWait.Kind.ValueType  # 6
+    """This step has timed out, and its retry waits for its thread."""
 
     STEP_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int

@@ -135,6 +135,26 @@ def test_why_names_the_argument_for_which_a_retry_waits(tmp_path: Path) -> None:
     play(scenario, 0, tmp_path)
 
 
+def test_why_says_that_a_retry_waits_for_a_thread(tmp_path: Path) -> None:
+    mails = Service("mails")
+
+    async def scenario(rig: WatchedRig) -> None:
+        @mails.handler
+        async def greet(ctx: Context) -> None:
+            await ctx.step(name="send", timeout=10)(lambda: rig.threads.sleep(60))
+
+        await rig.deploy([mails], take_over=False)
+        run = await rig.client.send(greet)
+        await asyncio.sleep(5)
+        assert [each.step_wait for each in await step_causes(rig, run.id)] == [StepWait.KIND_UNSPECIFIED]
+        await asyncio.sleep(45)
+        [cause] = await step_causes(rig, run.id)
+        assert (cause.name, cause.step_wait, "timed out" in cause.text) == ("send", StepWait.TIMED_OUT, True)
+        await run.result()
+
+    play(scenario, 0, tmp_path)
+
+
 class Prices:
     """An upload changes its argument and fails once, while a parallel step waits for the import."""
 

@@ -240,6 +240,11 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
         "; the handler has failed, so that step was asked to stop, and the run ends after it",
         "the wait ends with the step, after five minutes, or at a second `cancel`; the step's result is then lost",
     ),
+    StepWait.TIMED_OUT: (
+        "; that step has timed out, and its retry waits for its thread, whose success would still count",
+        "the wait is limited, but doubles with each failure; set timeouts on the step's blocking calls, or give its "
+        "worker `replace_hung_after`",
+    ),
     StepWait.RETRY: (
         "; the retry waits for the other steps, because its argument {argument!r} has changed or can't be compared",
         END_WAIT_OF_RETRY,

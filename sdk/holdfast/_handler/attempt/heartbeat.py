@@ -60,7 +60,8 @@ def _step_waits(attempt: Attempt, steps: AttemptSteps) -> list[pb.StepWait]:
     held = {} if steps.retries is None else steps.retries.held
     stop = StepWait.ENDING if type(attempt.phase) is Ending else StepWait.STOPPING
     is_stopping = attempt.journal.cancellation.stop is not None or isinstance(attempt.phase, WindingDown)
-    if not (steps.waits or sagas or is_postponed or held or is_stopping):
+    has_threads = attempt.invocation.id in environment.steps.abandoned
+    if not (steps.waits or sagas or is_postponed or held or is_stopping or has_threads):
         return []
     steps.waits = steps.waits or StepWaits()
     awaited = {number for ended, numbers in sagas if not ended.done() for number in numbers}

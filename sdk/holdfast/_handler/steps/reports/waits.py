@@ -51,6 +51,8 @@ class StepWaits:
                 kind = StepWait.UNDOS
             elif step.phase is RUNNING and step.is_stopping:
                 kind = stop
+            elif step.has_timed_out:
+                kind = StepWait.TIMED_OUT
             else:
                 continue
             found[step.completion_id, kind] = step.name, held.get(step, "")

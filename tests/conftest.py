@@ -22,6 +22,7 @@ pytest_plugins = [
     "tests.skips",
     "tests.tiers",
     "tests.tools",
+    "tests.worker_deaths",
 ]
 pytest.register_assert_rewrite("tests.agents.differential.differences")
 

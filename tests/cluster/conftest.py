@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from uuid import uuid4
@@ -11,6 +12,8 @@ from uuid import uuid4
 import pytest
 import uvloop
 
+from holdfast import Endpoint
+from holdfast_cluster.node.node import Node
 from tests.cluster.real_node import RealNode, start_node
 from tests.shared_nodes import shared
 
@@ -18,6 +21,37 @@ from tests.shared_nodes import shared
 @pytest.hookimpl(optionalhook=True)
 def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     return {"uvloop": uvloop.new_event_loop}
+
+
+@pytest.fixture(autouse=True)
+def _endpoints_stop_before_their_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail each time that an endpoint without a deadline stops after the last node in the test's process.
+
+    Such a test would otherwise hang once in hundreds of runs: when a step's result is unconfirmed as the node stops,
+    the endpoint waits ten minutes for another node."""
+    real_start, real_stop, stop_endpoint = Node.start, Node.stop, Endpoint.stop
+    is_running: dict[int, bool] = {}  # By `id`, so that no node is kept alive.
+
+    async def start(*arguments, **options) -> Node:
+        node = await real_start(*arguments, **options)
+        is_running[id(node)] = True
+        return node
+
+    async def stop(node: Node) -> None:
+        is_running[id(node)] = False
+        await real_stop(node)
+
+    async def stop_in_order(endpoint: Endpoint) -> None:
+        has_outlived_nodes = bool(is_running) and not any(is_running.values())
+        if has_outlived_nodes and endpoint._started and endpoint._shutdown_seconds == inf:
+            endpoint._shutdown_seconds = 0
+            await stop_endpoint(endpoint)
+            pytest.fail("stop the endpoint before its last node, or give it shutdown_deadline=0")
+        await stop_endpoint(endpoint)
+
+    monkeypatch.setattr(Node, "start", start)
+    monkeypatch.setattr(Node, "stop", stop)
+    monkeypatch.setattr(Endpoint, "stop", stop_in_order)
 
 
 @pytest.fixture(scope="session")

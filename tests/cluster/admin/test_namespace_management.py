@@ -119,11 +119,9 @@ def _small_pages_and_a_team(monkeypatch):
 async def serving(directory, *namespaces, settings=None):
     """Yield a node, and a client for each of the namespaces, which all run the app."""
     async with AsyncExitStack() as stack:
-        ports = [
-            await stack.enter_async_context(Endpoint([shop, cart, order]).running("127.0.0.1:0")) for _ in namespaces
-        ]
         live, clients = await stack.enter_async_context(live_node(directory, settings, has_app=False)), []
-        for name, port in zip(namespaces, ports, strict=True):
+        for name in namespaces:
+            port = await stack.enter_async_context(Endpoint([shop, cart, order]).running("127.0.0.1:0"))
             await live.node.deployment_admin.register(f"127.0.0.1:{port}", namespace=name)
             client = Client(
                 f"127.0.0.1:{live.node.grpc.port}",

@@ -61,7 +61,7 @@ async def test_producers_are_stopped_by_a_restore_but_not_by_a_restart(tmp_path)
             await producer.send(charge, offset, offset=offset)
 
     async with (
-        Endpoint([payments]).running("127.0.0.1:0") as port,
+        Endpoint([payments], shutdown_deadline=0).running("127.0.0.1:0") as port,
         Client(cluster.address) as client,
         LogClient(cluster.address) as log,
     ):
@@ -142,7 +142,8 @@ async def test_a_recovery_stops_a_producer_and_gives_lost_work_its_references_ag
         await client.call(run["o-1"])
         await until(lambda: producer.durable == 1 and len(set(charged)) >= 2)
 
-    async with Endpoint([payments, orders]).running("127.0.0.1:0") as port, Client(cluster.address) as client:
+    app = Endpoint([payments, orders], shutdown_deadline=0)
+    async with app.running("127.0.0.1:0") as port, Client(cluster.address) as client:
         producer = await client.ingest("payments").__aenter__()
         async with cluster.running("data") as node:
             await node.deployment_admin.register(f"127.0.0.1:{port}")

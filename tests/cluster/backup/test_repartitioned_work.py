@@ -87,7 +87,7 @@ async def test_everything_that_waits_continues_with_more_partitions(source, tmp_
             for offset in offsets:
                 await producer.send(deliver, f"letter {offset}", offset=offset)
 
-    async with Endpoint([mail, diary, order]).running("127.0.0.1:0") as app:
+    async with Endpoint([mail, diary, order], shutdown_deadline=0).running("127.0.0.1:0") as app:
         node = await start("data", 2)
         try:
             await node.deployment_admin.register(f"127.0.0.1:{app}")
@@ -171,7 +171,7 @@ async def test_sends_that_wait_for_their_code_survive_a_restore_into_more_partit
         result = await site.run(*arguments)
         assert result.exit_code == 0, result.output
 
-    apps = [Endpoint([each]).running("127.0.0.1:0") for each in (shop, diary, diary)]
+    apps = [Endpoint([each], shutdown_deadline=0).running("127.0.0.1:0") for each in (shop, diary, diary)]
     async with apps[0] as app, apps[1] as late_app, apps[2] as other_app:
         node = await start("data", 2)
         try:

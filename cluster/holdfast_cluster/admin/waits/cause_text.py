@@ -11,6 +11,7 @@ from string import Formatter
 from urllib.parse import quote
 
 from holdfast_cluster.admin.display import format_target, format_time, who_paused
+from holdfast_cluster.admin.waits.causes import is_wait_for_cancelled_calls
 from holdfast_cluster.core.troubles.activity import NO_SLOT
 from holdfast_cluster.core.troubles.remedies import remedy_for
 from holdfast_cluster.core.troubles.work_wording import (
@@ -39,6 +40,11 @@ _CANCEL_AGAIN = (
 _CANCELLED_AND_WAITING = (
     "it may have begun work, so its handler has to run again to undo that; `holdfast invocations kill {id}` ends it "
     "now, without running its code"
+)
+_CANCELLED_CALLS = (
+    "its cancellation or deadline waits for the calls that it has cancelled",
+    "the wait ends with them, at {time}, or when `holdfast invocations cancel {id}` cancels it and them again; they "
+    "may then act after its cleanup",
 )
 _MISMATCH = "if the code has changed, deploy code that fits its journal, then `{resume}`"
 _RESET_AT_MISMATCH = (
@@ -275,6 +281,8 @@ def _templates(cause: Cause, invocation: pb.Invocation) -> tuple[str, str]:
         return "it waits for the delivery of its signal to {detail}", ""
     if cause.kind == Cause.OBJECT and cause.handler:
         return _BEHIND_MISSING_CODE, ""
+    if is_wait_for_cancelled_calls(cause):
+        return _CANCELLED_CALLS
     text, remedy = _TEMPLATES[cause.kind]
     if cause.step_wait in _STEP_WAITS:
         addition, remedy = _STEP_WAITS[cause.step_wait]

@@ -41,7 +41,7 @@ from holdfast_proto import protocol_pb2
 from holdfast_proto.admin_pb2 import Cause
 from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import HANDLER_CODE, SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
-from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
+from holdfast_proto.journal.journal_commands import CANCELLED_CALLS_WAIT, WAIT_STEP_PREFIX
 from holdfast_proto.names.identifiers import encode_awakeable_id, encode_invocation_id
 from holdfast_proto.names.namespaces import namespace_of, resolve_reference
 
@@ -121,6 +121,11 @@ def waiting_updates(run: Invocation, storage: TableReader) -> list[Cause]:
     if listed:
         listed[-1].similar = len(waiting) - len(listed)
     return listed
+
+
+def is_wait_for_cancelled_calls(cause: Cause) -> bool:
+    """Return whether it is the timer that limits a cancellation's wait for the calls that it has cancelled."""
+    return cause.kind == Cause.SLEEP and cause.name == CANCELLED_CALLS_WAIT
 
 
 def _leading_to(kind: Cause.Kind.ValueType, since_ms: int, other: bytes, *, count: int = 0, limit: str = "") -> Cause:
@@ -338,7 +343,8 @@ def _awaited_commands(
     for wait in thread_waits:
         if wait.step not in awaited:  # The step has its result, but its thread still runs.
             yield _with_wait(Cause(kind=Cause.STEP, since_ms=row.modified_ms, name=wait.name), wait)
-    for number, command in awaited.items():
+    # A cancellation's wait comes first, or the calls of a wide fan-out would leave no room for it.
+    for number, command in sorted(awaited.items(), key=lambda each: each[1].shown.name != CANCELLED_CALLS_WAIT):
         name = command.shown.name
         if thread_waits and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):
             continue  # This is the SDK's own entry for that wait.
@@ -395,7 +401,8 @@ def _command(row: Invocation, storage: TableReader, command: OpenCommand) -> Cau
     match command.code:
         case MessageType.SLEEP:
             sleep = protocol_pb2.SleepCommandMessage.FromString(command.body)
-            return Cause(kind=Cause.SLEEP, since_ms=since, at_ms=sleep.wake_up_time)
+            name = sleep.name if sleep.name == CANCELLED_CALLS_WAIT else ""
+            return Cause(kind=Cause.SLEEP, since_ms=since, at_ms=sleep.wake_up_time, name=name)
         case MessageType.CALL:
             call = protocol_pb2.CallCommandMessage.FromString(command.body)
             callee = callee_of(storage, row.id, call.invocation_id_notification_idx) or b""

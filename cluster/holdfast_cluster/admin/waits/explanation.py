@@ -12,7 +12,7 @@ from copy import copy
 
 from holdfast_cluster.admin.waits.calls import count_calls, open_callees
 from holdfast_cluster.admin.waits.cause_text import put_into_words
-from holdfast_cluster.admin.waits.causes import REMARKS
+from holdfast_cluster.admin.waits.causes import REMARKS, is_wait_for_cancelled_calls
 from holdfast_cluster.admin.waits.graph import PERMIT_WAITS, WaitGraph, nearest, vertex_of
 from holdfast_cluster.admin.waits.questions import CallsOf
 from holdfast_partition_processor.catalog.flow_syntax import format_limit
@@ -107,10 +107,13 @@ class _Selection:
         waits = [cause for cause in found.causes if cause.kind not in REMARKS]
         remarks = [cause for cause in found.causes if cause.kind in REMARKS]
         cancellations = [each for each in remarks if each.kind in (Cause.CANCELLED, Cause.CANCELLED_AND_CONTINUED)]
+        remarks = remarks[len(cancellations) :]
+        if any(map(is_wait_for_cancelled_calls, waits)):  # The handler has not gone on, although it has new commands.
+            cancellations = []
         listed = self._representatives(waits)
         explained = pb.ExplainedInvocation(
             invocation=found.invocation,
-            causes=[*cancellations, *self._with_holders(listed), *remarks[len(cancellations) :]],
+            causes=[*cancellations, *self._with_holders(listed), *remarks],
             more_causes=found.more_causes + len(waits) - len(listed),
             waiting_updates=found.waiting_updates,
         )

@@ -4,7 +4,7 @@
        └─────▶ delivered, and requested ──▶ raised in the handler
 
 `Journal.deliver_next` delivers a signal. The runner raises it once the ids of the handler's calls are known, so that
-they can be cancelled too, and once its running steps have ended. Signals that come until then are raised as one.
+they can be cancelled too, and once those and its steps have ended. Signals that come until then are raised as one.
 """
 
 from __future__ import annotations
@@ -42,15 +42,19 @@ class CancelGate(Protocol):
 
 
 class PendingStop(Protocol):
-    """Keeps a delivered cancellation from the handler until its steps have stopped; see `steps.model.step_stop`."""
+    """Keeps a delivered cancellation from the handler until its steps and calls have ended; see `step_stop`."""
 
     def takes(self, notification: pb.Notification | tuple[int, Any]) -> bool:
         """Return whether it keeps or consumes this notification, which would otherwise be delivered now."""
         ...
 
+    def waking_ids(self, awaited: list[int]) -> list[int]:
+        """Return the completion ids that end a suspension, given the awaited ones. A held one would end it at once."""
+        ...
+
     @property
     def has_waited(self) -> bool:
-        """Whether the steps have ended, or the wait for them."""
+        """Whether the steps and calls have ended, or the wait for them."""
         ...
 
     def deliver_successes(self) -> list[Any]:

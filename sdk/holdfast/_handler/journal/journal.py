@@ -640,8 +640,9 @@ class Journal:
         if isinstance(self.failure, ReplayNeeded):
             return pb.SuspensionMessage(waiting_completions=[self.failure.completion_id])
         awakeables, names = self.create_signals().awaited_ids()
+        awaited, stop = self.completions.awaited_ids(), self.cancellation.stop
         return pb.SuspensionMessage(
-            waiting_completions=self.completions.awaited_ids(),
+            waiting_completions=awaited if stop is None else stop.waking_ids(awaited),
             waiting_signals=[SIGNAL_CANCEL, *awakeables],
             waiting_named_signals=names,
         )

@@ -76,7 +76,7 @@ ARGUMENT_RULES = 6
 WORKFLOW_RUN_RULES = 6
 """A call or a send says whether it starts a workflow's run."""
 STOP_RULES = 6
-"""A cancellation is raised once the running steps have ended, and after their successes; see `step_stop`."""
+"""A cancellation is raised once the open steps and calls have ended, and after their successes; see `step_stop`."""
 CURRENT_RULES = 6
 
 

@@ -247,8 +247,7 @@ class AsyncRunner:
 
     def _advance_cancellation(self, main: DurableTask[Any]) -> None:
         journal, cancellation = self._journal, self._journal.cancellation
-        is_due = cancellation.is_requested and self._calls.are_ids_known
-        if is_due and may_raise_cancellation(journal, self._loop.invocation):
+        if cancellation.is_requested and may_raise_cancellation(journal, self._loop.invocation, self._calls):
             cancellation.take_request()
             if cancellation.stop is None or self.cancellation.has_cancelled:
                 self._cancel(main)

@@ -98,6 +98,10 @@ class HandlerClock(msgspec.Struct, eq=False):
         """Complete ``waiter`` at ``at_ms``. The length is not recorded, so the handler's clock does not advance."""
         self._issue(at_ms, waiter, "")
 
+    def start_limit(self, length_ms: int, waiter: Waiter, name: str) -> None:
+        """Like `sleep`, for a wait of the SDK's own, which does not advance the handler's clock."""
+        self._issue(self._node.now_ms() + length_ms, waiter, name)
+
     def slept(self, wake_up_ms: int) -> None:
         """Advance the handler's clock to the wake-up time of a completed sleep."""
         self._reached(wake_up_ms)

@@ -6,6 +6,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import STOP_RULES
+from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import Outcome
 
 
@@ -14,11 +15,13 @@ def is_retried(outcome: Outcome, journal: Journal) -> bool:
     return outcome.error is not None and final_cause(outcome.error, journal.rules) is None
 
 
-def may_raise_cancellation(journal: Journal, invocation: Invocation) -> bool:
-    """Return whether a requested cancellation is to be raised now. The first one waits for the running steps."""
+def may_raise_cancellation(journal: Journal, invocation: Invocation, calls: OpenCalls) -> bool:
+    """Return whether a requested cancellation is to be raised now. The first one waits for the open steps and calls."""
     cancellation = journal.cancellation
     if cancellation.stop is not None:
-        return cancellation.stop.has_waited
+        return cancellation.stop.has_waited and calls.are_ids_known  # In this order, since the latter reads each call.
+    if not calls.are_ids_known:
+        return False
     attempt = invocation.active_attempt
     return cancellation.delivered > 1 or journal.rules < STOP_RULES or attempt is None or not attempt.stop_steps()
 

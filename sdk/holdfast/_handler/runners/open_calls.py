@@ -10,7 +10,7 @@ order of the commands therefore depends only on the journal, and is the same on 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -156,11 +156,13 @@ class OpenCalls(msgspec.Struct, eq=False):
 
     def pass_on_cancellation(self, is_exempt: Callable[[OpenCall], bool]) -> None:
         """Cancel the callees that no task waits for, and mark the others to follow when their tasks stop waiting."""
+        cancellation = self._journal.cancellation
+        is_repeated = cancellation.delivered - cancellation.merged > 1  # A merged one was passed on when it arrived.
         for call in list(self.calls):
             if not is_exempt(call):
                 call.is_unwanted = True
                 if not call.future.has_readers:
-                    self.cancel(call, again=self._journal.cancellation.delivered > 1)
+                    self.cancel(call, again=is_repeated)
 
     def mark_unwanted(self, is_meant: Callable[[OpenCall], bool]) -> None:
         """Mark callees to be cancelled when their tasks stop waiting."""
@@ -184,6 +186,19 @@ class OpenCalls(msgspec.Struct, eq=False):
         for waiter in waiters:
             waiter.fail(journal.cancellation.error())
         return bool(waiters)
+
+    def report_outlasting(self, calls: Collection[OpenCall]) -> None:
+        """Warn that the invocation's cancellation has waited in vain for these calls."""
+        invocation, first = self._invocation, next(iter(calls))
+        if not invocation.replaying:
+            logger.warning(
+                "%s goes on without its cancelled call of %s (%s)%s, which has not ended and may still act",
+                invocation.path,
+                first.target,
+                first.callee,
+                f" and {len(calls) - 1:,} more" if len(calls) > 1 else "",
+                extra={"holdfast": (invocation, True)},
+            )
 
     def _report_left_running(self, call: OpenCall, what: str) -> None:
         invocation = self._invocation

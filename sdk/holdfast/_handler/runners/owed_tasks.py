@@ -1,4 +1,4 @@
-"""Puts a cancellation off for each task that a step's late success has led into cleanup; see `step_stop`.
+"""Puts a cancellation off for each task that a late success has led into cleanup; see `step_stop`.
 
 The tasks first run on with the successes, and all are *owed* the cancellation. It is then passed along their awaits as
 usual, but stops at a task that cleans up. That one stays owed, until it waits outside of cleanup.

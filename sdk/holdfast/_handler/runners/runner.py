@@ -46,11 +46,11 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     step_id: int
     """Its completion id. This and the following apply to a step."""
     task = 0
-    """The `Runner.task_serial` of the task that has issued it."""
+    """The `Runner.task_serial` of the task that has issued it. A call has it once a cancellation waits for it."""
     is_wait = False
     """Whether it is one of the SDK's own, which only waits for other steps."""
     is_cleanup = False
-    """Whether it was issued although a cancellation had waited for steps. This applies to a call too."""
+    """Whether it was issued although a cancellation had waited for steps or calls. This applies to a call too."""
     is_stopping = False
     """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
 

@@ -208,13 +208,13 @@ class ThreadRunner:
     def _resumes(self) -> bool:
         """Raise a cancellation that is due, and wake the thread if it can go on. Return whether it does."""
         cancellation, awaits = self._journal.cancellation, self._awaits
-        is_requested = cancellation.is_requested and self._calls.are_ids_known
-        if is_requested and may_raise_cancellation(self._journal, self.invocation):
+        if cancellation.is_requested and may_raise_cancellation(self._journal, self.invocation, self._calls):
             self._cancel()
             if cancellation.gate is not None:
                 cancellation.gate.cancellation_raised()
-        is_held = cancellation.stop is not None and not cancellation.stop.has_waited
-        is_due = self.background is not None and not (self._is_shielding or is_held) and self.background.is_due
+        if cancellation.stop is not None and not (cancellation.stop.has_waited or self._is_shielding):
+            return False  # Even if it has got what it awaits, which can be the id of a callee.
+        is_due = self.background is not None and not self._is_shielding and self.background.is_due
         if not (is_due or self._interruption is not None or (awaits is not None and awaits.done())):
             return False
         self._state = _State.RUNNING
@@ -227,8 +227,10 @@ class ThreadRunner:
         assert awaits is not None, "the handler is blocked"
         stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
-        if stop is not None and any(future is awaits for future in stop.deliver_successes()):
-            self._owed = CleanupTest(running_frames(ThreadRunner._run.__code__, self._thread))
+        if stop is not None:
+            stop.deliver_successes()
+            if awaits.done():
+                self._owed = CleanupTest(running_frames(ThreadRunner._run.__code__, self._thread))
         self._calls.cancel_blocks(self._calls.blocks or ())
         journal.enter()
         try:

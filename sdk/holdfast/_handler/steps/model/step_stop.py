@@ -1,4 +1,4 @@
-"""Keeps an invocation's first cancellation from the handler until the steps that it finds running have ended.
+"""Keeps an invocation's first cancellation from the handler until the steps and calls that it stops have ended.
 
 ::
 
@@ -6,9 +6,13 @@
     cancel signal ──▶  and the callees are cancelled  ──▶  and is *owed* the cancellation      ──▶  raised at a wait
                                                                                                     outside of cleanup
 
-The SDK issues a step of its own, which ends after the others, or after `STOP_SECONDS`. Its result or a second cancel
-signal ends the wait, so the journal alone decides which successes the handler gets. All other notifications are held
-meanwhile, because they have come after the cancellation. Only shielded work goes on.
+For the steps, the SDK issues a step of its own, which ends after the others, or after `STOP_SECONDS`. For the calls, it
+waits for their results, or for a sleep of that length. A second cancel signal ends both waits. So the journal alone
+decides which successes the handler gets. All other notifications are held meanwhile, because they have come after the
+cancellation. Only shielded work goes on.
+
+The two limits can't be one. A step would keep the invocation from suspending while its callees run, and the end of a
+sleep can't reach a Lambda function whose step hangs.
 
 Code that is owed the cancellation begins no step and no call. Such a command is *refused*: it is not recorded, and its
 future raises the cancellation. Cleanup is never refused. It would have run if the cancellation had been raised at the
@@ -26,12 +30,15 @@ from typing import Any, TypeVar
 from holdfast._calls.wire import Decode
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.waiter import WatchedWaiter
+from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.steps.model.issuer import StepIssuer
+from holdfast._handler.steps.model.wait_table import STOP_SECONDS
 from holdfast.errors import AttemptStopped
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import SIGNAL_CANCEL
+from holdfast_proto.journal.journal_commands import CANCELLED_CALLS_WAIT
 
 T = TypeVar("T")
 _Notification = pb.Notification | tuple[int, Any]
@@ -45,74 +52,99 @@ class StepStop:
         self._runner = runner
         self._calls = calls
         self._stopped: dict[int, DurableFuture[Any]] = {}  # the steps and calls, by completion id
-        self._cancelled_calls: list[OpenCall] = []
+        self._cancelled_calls: dict[int, OpenCall] = {}  # Likewise, until their results arrive.
         self._shielded: set[int] = set()  # the completion ids that shielded work waited for at the beginning
-        self._wait_step = 0  # Its completion id, until the wait has ended.
+        self._last_earlier = journal.last_completion_id  # Later ids belong to the wait itself, or to shielded work.
+        self._wait_step = 0  # Its completion id, until the wait for the steps has ended.
+        self._call_wait = _CallWait(calls)
         self._held: list[_Notification] = []
         self._without_result: list[DurableFuture[Any]] = []
         self._refused_calls: list[DurableFuture[Any]] = []
 
-    def begin(self, issuer: StepIssuer, wait: Callable[[frozenset[int]], Any]) -> bool:
-        """Ask the open steps to stop, and return whether there were any. ``wait`` is the function of the SDK's step."""
+    def begin(self, issuer: StepIssuer, clock: HandlerClock, wait: Callable[[frozenset[int]], Any]) -> bool:
+        """Stop the open steps and calls, and return whether the handler still wants any.
+
+        ``wait`` is the function of the SDK's step."""
         journal, is_shielded = self._journal, self._runner.shield_test()
         waiters: dict[int, Any] = journal.completions.waiters
         self._shielded = {number for number, waiter in waiters.items() if is_shielded(waiter)}
         futures = {n: waiters[n].future_of_step() for n in journal.completions.open_steps() if n not in self._shielded}
         steps = {number: future for number, future in futures.items() if not (future.done() or future.is_wait)}
-        if not steps:
+        calls = {n: each for n, each in waiters.items() if isinstance(each, OpenCall) and n not in self._shielded}
+        wanted = {number: call for number, call in calls.items() if not call.future.done()}
+        if not (steps or wanted):
             return False
         for future in steps.values():
             future.is_stopping = True
-        calls = {n: each for n, each in waiters.items() if isinstance(each, OpenCall) and n not in self._shielded}
+        for call in wanted.values():
+            call.future.task = call.task
         self._stopped = steps | {number: call.future for number, call in calls.items()}
-        self._without_result, self._cancelled_calls = [*steps.values()], [*calls.values()]
+        self._without_result, self._cancelled_calls, self._call_wait.running = [*steps.values()], calls, wanted
         journal.cancellation.set_stop(self)
-        for call in self._cancelled_calls:
+        for call in calls.values():
             self._calls.cancel(call)
-        self._issue_wait(issuer, partial(wait, frozenset(steps)), frozenset(steps))
+        self._issue_waits(issuer, clock, partial(wait, frozenset(steps)), frozenset(steps))
         return True
 
-    def _issue_wait(self, issuer: StepIssuer, function: Callable[[], Any], steps: frozenset[int]) -> None:
+    def _issue_waits(
+        self, issuer: StepIssuer, clock: HandlerClock, function: Callable[[], Any], steps: frozenset[int]
+    ) -> None:
         journal, owner = self._journal, self._journal.owner
-        self._wait_step = journal.last_completion_id + 1
         journal.enter()
         with suppress(AttemptStopped):  # The journal keeps the reason, and the attempt ends with it.
-            ended = Context().run(issuer.start_stop_wait, function, steps)
-            journal.completions.wait(self._wait_step, WatchedWaiter(ended, lambda _: None, awaited=True))
+            if steps:
+                self._wait_step = journal.last_completion_id + 1
+                ended = Context().run(issuer.start_stop_wait, function, steps)
+                journal.completions.wait(self._wait_step, WatchedWaiter(ended, lambda _: None, awaited=True))
+            if self._call_wait.running:
+                clock.start_limit(int(STOP_SECONDS * 1000), self._call_wait, CANCELLED_CALLS_WAIT)
         if not owner:
             journal.leave()
 
     # ---------------------------------------------------------------- for the journal
 
     def takes(self, notification: _Notification) -> bool:
-        if not self._wait_step:
+        if self.has_waited:
             return False
         if not isinstance(notification, tuple) and notification.signal_id == SIGNAL_CANCEL:
             self._end_wait_early(notification)
             return True
         number = _completion_id(notification)
+        if self._holds(number):
+            self._held.append(notification)
+            self._cancelled_calls.pop(number, None)
+            self._call_wait.running.pop(number, None)
+            return True
         if number == self._wait_step:
             self._wait_step = 0
-        elif number < self._wait_step and number not in self._shielded:  # Only shielded work has issued a later one.
-            self._held.append(notification)
-            return True
         return False
+
+    def waking_ids(self, awaited: list[int]) -> list[int]:
+        if self.has_waited:
+            return awaited
+        return [*(number for number in awaited if not self._holds(number)), *self._call_wait.running]
+
+    def _holds(self, number: int) -> bool:
+        """A signal has the number 0."""
+        return number <= self._last_earlier and number not in self._shielded
 
     def _end_wait_early(self, signal: pb.Notification) -> None:
         """A second cancellation is raised as one with the first, to spare the cleanup."""
-        for call in self._cancelled_calls:
+        for call in self._cancelled_calls.values():
             self._calls.cancel(call, again=True)
-        completions, number, self._wait_step = self._journal.completions, self._wait_step, 0
-        waiter: Any = completions.waiters[number]
-        completions.wait(number, waiter.future_of_step())
-        waiter.cancel()
+        self._call_wait.running.clear()
+        if number := self._wait_step:
+            completions, self._wait_step = self._journal.completions, 0
+            waiter: Any = completions.waiters[number]
+            completions.wait(number, waiter.future_of_step())
+            waiter.cancel()
         self._journal.cancellation.merge(signal)
 
     # ---------------------------------------------------------------- for the runner
 
     @property
     def has_waited(self) -> bool:
-        return not self._wait_step
+        return not (self._wait_step or self._call_wait.running)
 
     def deliver_successes(self) -> list[DurableFuture[Any]]:
         completions, held, self._held = self._journal.completions, self._held, []
@@ -128,6 +160,7 @@ class StepStop:
 
     def release(self) -> None:
         held, self._held, self._wait_step = self._held, [], 0
+        self._call_wait.running.clear()
         self._journal.deliver_first(held)
 
     def take_without_result(self) -> list[DurableFuture[Any]]:
@@ -149,6 +182,26 @@ class StepStop:
         if is_call:
             self._refused_calls.append(future)
         return future
+
+
+class _CallWait:
+    """The wait for the cancelled calls, as the `Waiter` of the timer that limits it."""
+
+    def __init__(self, calls: OpenCalls) -> None:
+        self._calls = calls
+        self.running: dict[int, OpenCall] = {}  # by completion id; empty once the wait has ended
+
+    @property
+    def awaited(self) -> bool:
+        return bool(self.running)
+
+    def complete(self, notification: pb.Notification) -> None:
+        if self.running:
+            self._calls.report_outlasting(self.running.values())
+            self.running.clear()
+
+    def fail(self, error: BaseException) -> None:
+        """Do nothing, because no code of the handler waits for the timer."""
 
 
 def _completion_id(notification: _Notification) -> int:

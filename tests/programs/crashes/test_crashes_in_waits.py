@@ -23,6 +23,7 @@ def without_logs_of_failed_attempts(caplog):
     [
         ("cancellation", ["do", "undo"], 409),
         ("deadline", ["do", "undo"], 408),
+        ("caller", ["do", "undo"], 408),
         ("failure", ["do", "reset"], 500),
         ("key", ["do", "next"], 500),
     ],

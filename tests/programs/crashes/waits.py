@@ -1,6 +1,7 @@
 """Crashes a run at every boundary while something waits for the thread of its step.
 
-The waits are those of a cancellation, a deadline, a run that has failed beside the step, and the next run on its key.
+The waits are those of a cancellation, a deadline, a caller's deadline, a run that has failed beside the step, and the
+next run on its key.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class WaitCrash(NamedTuple):
 
 
 class Run:
-    """One run of a program, with its app. Its methods `cancellation`, `deadline`, `failure` and `key` are handlers."""
+    """One run of a program, with its app. The methods that `WAITS` names are handlers."""
 
     def __init__(self, crash: WaitCrash, ledger: Ledger, rig: CrashRig) -> None:
         self.crash, self.ledger, self.rig = crash, ledger, rig
@@ -40,15 +41,16 @@ class Run:
         self.is_reset_refused = False
         self._is_repaired = False
         self._orders = VirtualObject("orders")
-        options = {"deadline": STOP_SECONDS} if crash.wait == "deadline" else {}
+        options = {"deadline": STOP_SECONDS} if crash.wait in ("deadline", "caller") else {}
         self._order = self._handler("order", getattr(self, crash.wait), **options)
         self._next = self._handler("next", lambda ctx: ctx.run(self._request, "next"))
+        self._callee = self._handler("callee", lambda ctx: ctx.run(self._charge), key="bank")
 
-    def _handler(self, name: str, code: Callable[[Context], Awaitable[None]], **options: Any) -> Any:
+    def _handler(self, name: str, code: Callable[[Context], Awaitable[None]], key: str = KEY, **options: Any) -> Any:
         async def handle(ctx: ObjectContext) -> None:
             await code(ctx)
 
-        return self._orders.handler(name=name, **options)(handle)[KEY]
+        return self._orders.handler(name=name, **options)(handle)[key]
 
     # ------------------------------------------------------------ the programs
 
@@ -64,6 +66,14 @@ class Run:
     async def deadline(self, ctx: Context) -> None:
         try:
             await ctx.run(self._charge)
+            await ctx.sleep(OUTAGE_SECONDS)
+        except Cancelled:
+            await ctx.run(self._request, "undo")
+            raise
+
+    async def caller(self, ctx: Context) -> None:
+        try:
+            await ctx.call(self._callee)
             await ctx.sleep(OUTAGE_SECONDS)
         except Cancelled:
             await ctx.run(self._request, "undo")
@@ -143,7 +153,7 @@ class Run:
                 yield f"the step acted after {later!r}"
         if has_kept_app and verbs.count("do") > 1:
             yield "the step ran twice"
-        knows_of_charge = wait == "deadline" or (wait == "cancellation" and has_kept_app)
+        knows_of_charge = wait in ("deadline", "caller") or (wait == "cancellation" and has_kept_app)
         is_charged = [verb for verb in verbs if verb in ("do", "undo")][-1:] == ["do"]
         if knows_of_charge and is_charged != (self.error is None):
             yield "half done"
@@ -157,7 +167,7 @@ class Run:
             yield "the next run never came"
 
 
-WAITS = ("cancellation", "deadline", "failure", "key")
+WAITS = ("cancellation", "deadline", "caller", "failure", "key")
 
 
 def play(crash: WaitCrash) -> Run:

@@ -47,7 +47,7 @@ async def test_cancelling_reaches_the_child_and_lets_the_handler_compensate(
     with pytest.raises(TerminalError, match="cancelled"):
         await driver.result(child)
     codes = [code for code, _ in record.commands()]
-    assert codes == [M.INPUT, M.CALL, M.SEND_SIGNAL, M.RUN, M.OUTPUT]
+    assert codes == [M.INPUT, M.CALL, M.SEND_SIGNAL, M.SLEEP, M.RUN, M.OUTPUT]
     await check_every_prefix(driver, record)
 
 

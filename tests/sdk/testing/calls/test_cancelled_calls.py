@@ -12,6 +12,7 @@ from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.steps.attempt.stop_requests import StopRequests
 from holdfast.testing import Engine, _driver
 from holdfast_proto.admin_pb2 import Cause
+from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.journal.journal_commands import CANCELLED_CALLS_WAIT
 from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of, pass_time
@@ -89,12 +90,6 @@ async def record(ctx: Context, what: str) -> None:
 async def until_cancelled(ctx):
     with suppress(Cancelled):
         await ctx.signal("never", bool)
-
-
-@payments.handler
-async def agree_late(ctx: Context) -> None:
-    await until_cancelled(ctx)
-    await ctx.sleep(60)
 
 
 @payments.handler
@@ -330,21 +325,20 @@ async def test_a_def_handler_that_awaits_only_the_id_of_its_callee_waits_too(rep
     assert "ship" not in bank.ledger
 
 
-async def test_a_wide_fan_out_is_awaited_in_linear_time(monkeypatch):
-    async def code(ctx: Context) -> int:
-        return len(await asyncio.gather(*(ctx.call(agree_late) for _ in range(WIDE))))
+async def test_a_wide_fan_out_is_not_searched_for_each_result(monkeypatch):
+    async def code(ctx: Context) -> None:
+        await asyncio.gather(*(ctx.call(occupy["k"]) for _ in range(WIDE)))
 
     def counting(calls, are_known=OpenCalls.are_ids_known.fget):
         searches.append(None)
         return are_known(calls)
 
     searches = []
+    monkeypatch.setattr(OpenCalls, "are_ids_known", property(counting))
     services, handler = served(code)
     async with Engine(services, replay="never") as engine:
-        run = await cancel_when_idle(engine, handler)
-        monkeypatch.setattr(OpenCalls, "are_ids_known", property(counting))
-        assert await run.result() == WIDE
-    assert len(searches) == 1
+        assert await seconds_to_end(engine, handler) == 0
+    assert len(searches) < 10
 
 
 # ---------------------------------------------------------------- other outcomes
@@ -484,7 +478,7 @@ async def test_a_second_cancellation_keeps_an_earlier_success(replay):
         await run.cancel()
         await engine.settle()
         assert Counter(bank.ledger) == Counter(["cancelled", "cancelled", "charge", "refund p-1"])
-        assert sum("SendSignal" in each.type for each in detail_of(engine, run.id).journal) == 3
+        assert sum(each.type == MessageType.SEND_SIGNAL for each in detail_of(engine, run.id).journal) == 3
 
 
 async def test_the_limit_ends_the_wait_of_a_cleanup_that_calls_the_key_of_its_caller():

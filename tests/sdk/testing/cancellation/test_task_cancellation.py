@@ -341,7 +341,8 @@ async def test_a_task_begins_before_it_is_cancelled_although_a_full_stream_pause
 async def test_it_cuts_the_cleanup_of_a_callee_short(play: Play) -> None:
     async def body(ctx: Context) -> None:
         start(book(ctx, "a", undo_seconds=20))
-        await ctx.call(ship)
+        ctx.call(ship).cancel()  # Otherwise the main task would wait for the callee.
+        await ctx.sleep(100)
 
     assert await play(body, 5, 7) == [CANCELLED]
 

@@ -15,9 +15,10 @@ from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.invocation import CURRENT, current
 from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.features.adapter_runs import AdapterRun
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import STOP_RULES, TASK_RULES
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
+from holdfast._handler.runners.tasks import DurableTask
 from holdfast._handler.sameness.contents import streams_in
 from holdfast._handler.steps.process.awaited_threads import StepThreads
 from holdfast._handler.steps.process.function_calls import expect_function_calls
@@ -42,6 +43,7 @@ __all__ = [
     "draw_id",
     "expect_function_calls",
     "handler_module",
+    "ignore_shield",
     "increment_limits",
     "inline_executor",
     "interrupt_step",
@@ -112,6 +114,16 @@ def handler_module() -> str:
 def was_cancelled(ctx: Context) -> bool:
     """Return whether a cancellation of the invocation has reached the handler by now. That is the same on replay."""
     return bool(cast("Any", ctx)._journal.cancellation.delivered)
+
+
+def ignore_shield() -> None:
+    """Let a cancellation stop and await the running task's steps and calls, although the task is in ``asyncio.shield``.
+
+    Call it if a framework shields a task only to cancel it itself. A shield around the task's creator still counts.
+    """
+    task = asyncio.current_task()
+    if isinstance(task, DurableTask) and cast("InvocationLoop", task.get_loop()).invocation.rules >= STOP_RULES:
+        task.ignores_shield = True
 
 
 def interrupt_step(future: Future[Any]) -> None:

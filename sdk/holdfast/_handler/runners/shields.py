@@ -40,7 +40,8 @@ class ShieldedWork:
         return work
 
     def note_standing_shields(self) -> None:
-        self._note([inner for outer, inner in self._loop.shields.items() if not outer.done()])
+        standing = (inner for outer, inner in self._loop.shields.items() if not outer.done())
+        self._note([inner for inner in standing if not (isinstance(inner, DurableTask) and inner.ignores_shield)])
 
     def note_waits_of_tasks(self, tasks: LiveTasks) -> None:
         """Add what the protected tasks await, including those that the shields don't lead to along awaits."""

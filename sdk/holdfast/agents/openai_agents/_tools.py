@@ -16,7 +16,7 @@ from agents.tool_context import ToolContext
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import NotDurable, RetryableError, TerminalError, UsageError
-from holdfast.adapters import began_on_earlier_sdk
+from holdfast.adapters import began_on_earlier_sdk, ignore_shield
 from holdfast.agents._options import is_handler_code, tool_options
 from holdfast.agents._steps import call_identity
 from holdfast.agents._turns.unanswered import NO_RESULT, note_call
@@ -131,6 +131,7 @@ def _noted(tool: FunctionTool | agents.CustomTool, invoke: Invoker) -> Invoker:
     is_guarded = isinstance(tool, FunctionTool) and bool(tool.tool_output_guardrails)
 
     async def call(context: ToolContext[Any], arguments: str) -> Any:
+        ignore_shield()  # The runner shields the task of each call, and passes a cancellation on to it.
         await _await_input_checks()
         noted = note_call(tool.name, context.tool_call_id, json_arguments(arguments))
         result = await invoke(context, arguments)

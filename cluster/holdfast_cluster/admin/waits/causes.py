@@ -343,8 +343,7 @@ def _awaited_commands(
     for wait in thread_waits:
         if wait.step not in awaited:  # The step has its result, but its thread still runs.
             yield _with_wait(Cause(kind=Cause.STEP, since_ms=row.modified_ms, name=wait.name), wait)
-    # A cancellation's wait comes first, because only the first causes are shown.
-    for number, command in sorted(awaited.items(), key=lambda each: each[1].shown.name != CANCELLED_CALLS_WAIT):
+    for number, command in awaited.items():
         name = command.shown.name
         if thread_waits and command.code == MessageType.RUN and name.startswith(WAIT_STEP_PREFIX):
             continue  # This is the SDK's own entry for that wait.

@@ -108,8 +108,8 @@ class _Selection:
         remarks = [cause for cause in found.causes if cause.kind in REMARKS]
         cancellations = [each for each in remarks if each.kind in (Cause.CANCELLED, Cause.CANCELLED_AND_CONTINUED)]
         remarks = remarks[len(cancellations) :]
-        if any(map(is_wait_for_cancelled_calls, waits)):  # The handler has not gone on, although it has new commands.
-            cancellations = []
+        if stops := list(filter(is_wait_for_cancelled_calls, waits)):  # It replaces "its handler has gone on".
+            cancellations, waits = stops, [each for each in waits if not is_wait_for_cancelled_calls(each)]
         listed = self._representatives(waits)
         explained = pb.ExplainedInvocation(
             invocation=found.invocation,

@@ -308,6 +308,26 @@ async def test_a_saga_gets_the_result_that_its_undo_needs_and_sends_nothing_more
 
 
 @REPLAYS
+async def test_a_saga_waits_for_the_calls_of_a_callee_that_returns_during_the_wait(replay):
+    courier = Service("courier")
+
+    @courier.handler
+    async def book(ctx: Context) -> None:
+        ctx.call(release_late)
+        await asyncio.shield(ctx.sleep(10))
+
+    async def code(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(note, "refund")
+            await ctx.call(book)
+
+    services, handler = served(code)
+    async with Engine([*services, courier], replay=replay) as engine:
+        assert await seconds_to_end(engine, handler) == 120
+    assert bank.ledger == ["released", "refund"]
+
+
+@REPLAYS
 async def test_a_def_handler_that_awaits_only_the_id_of_its_callee_waits_too(replay):
     def code(ctx: Context) -> None:
         bank.is_asked.set()

@@ -122,7 +122,7 @@ class StepStop:
     def waking_ids(self, awaited: list[int]) -> list[int]:
         if self.has_waited:
             return awaited
-        return [*(number for number in awaited if not self._holds(number)), *self._call_wait.running]
+        return [*self._call_wait.running, *(number for number in awaited if not self._holds(number))]
 
     def _holds(self, number: int) -> bool:
         """A signal has the number 0."""

@@ -7,7 +7,17 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast import Cancelled, Context, ObjectContext, Service, TerminalError, VirtualObject, saga
+from holdfast import (
+    Cancelled,
+    Context,
+    ObjectContext,
+    Service,
+    TerminalError,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+    saga,
+)
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.steps.attempt.stop_requests import StopRequests
 from holdfast.testing import Engine, _driver
@@ -343,6 +353,26 @@ async def test_a_def_handler_that_awaits_only_the_id_of_its_callee_waits_too(rep
         bank.answers.set()
         assert await outcome_of(run) == 409
     assert "ship" not in bank.ledger
+
+
+async def test_an_update_is_not_cancelled_so_its_answer_counts():
+    account = Workflow("account")
+
+    @account.main
+    async def keep(ctx: WorkflowContext) -> None:
+        await ctx.sleep(60)
+        await ctx.handle_updates(debits := [], until=lambda: bool(debits))
+
+    @account.update
+    def debit(ctx: WorkflowContext, debits: list[str]) -> str:
+        debits.append("p-1")
+        return "p-1"
+
+    services, handler = served(refunding(debit["ada"]))
+    async with Engine([*services, account]) as engine:
+        await engine.send(keep["ada"])
+        assert await seconds_to_end(engine, handler) == 59
+    assert bank.ledger == ["refund p-1"]
 
 
 async def test_a_wide_fan_out_is_not_searched_for_each_result(monkeypatch):

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast._handler.runners.cleanup_code import handler_lines, is_at_last_await
+from holdfast._handler.runners.cleanup_code import handler_lines, is_at_last_await, raising_lines
 
 CLAUSES = [
     ["try:", "finally:"],
@@ -124,3 +124,24 @@ def test_a_last_await_is_found(body, is_last):
     program = Program("async def handler():\n " + body.replace("\n", "\n "), None)
     program.resume()
     assert is_at_last_await(program.coroutine.cr_frame) == is_last
+
+
+@pytest.mark.parametrize("clause", ["except KeyError:", "except (KeyError, OSError) as error:", "except* KeyError:"])
+@pytest.mark.parametrize("loop", ["if flag():", "while True:"])
+@pytest.mark.parametrize(
+    ("ending", "is_raising"),
+    [
+        ("raise", True),
+        ("raise OSError from None", True),
+        ("for item in items():\n await undo(item)\nraise", True),
+        ("async with manager():\n await work()\nraise", True),
+        ("try:\n await work()\nexcept OSError:\n pass\nraise", True),
+        ("await work()", False),
+        ("if flag():\n raise", False),
+    ],
+)
+def test_a_clause_that_can_only_raise_is_found(loop, clause, ending, is_raising):
+    lines = ["async def handler():", f" {loop}", "  try:", "   await work()", f"  {clause}", "   await undo()"]
+    source = "\n".join([*lines, *(f"   {line}" for line in ending.splitlines()), " await work()"])
+    found = raising_lines(compile(source, "<program>", "exec").co_consts[0])
+    assert found & {4, 6} == ({6} if is_raising else set())

@@ -205,7 +205,7 @@ class Calls(msgspec.Struct, eq=False):
         output = stable(journal, "result", number, output)
         future = self._runner.future(wire.value_decoder(output, f"the result of {path}"))
         future.invocation_id_future = invocation_id
-        if stop is not None:
+        if stop is not None or self._runner.runs_cleanup():
             future.is_cleanup = True
         if cancel_abandoned is None:
             cancel_abandoned = self._definition.cancel_abandoned

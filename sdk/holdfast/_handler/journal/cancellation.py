@@ -57,6 +57,10 @@ class PendingStop(Protocol):
         """Whether the steps and calls have ended, or the wait for them."""
         ...
 
+    def take_spared(self) -> list[Any]:
+        """Return the futures of the steps and calls that cleanup had begun. Only the first cancellation spares them."""
+        ...
+
     def deliver_successes(self) -> list[Any]:
         """Complete and return the futures of the stopped work that has succeeded, and queue all else that is held."""
         ...

@@ -21,11 +21,13 @@ from holdfast._handler.attempt.newer_fields import checking_fields
 from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES, VARIABLE_RULES
+from holdfast._handler.runners.cleanup_code import is_running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop, current_durable_task
 from holdfast._handler.runners.open_calls import OpenCalls
+from holdfast._handler.runners.owed_tasks import cleanup_tasks
 from holdfast._handler.runners.runner import (
     AnswerFuture,
     Background,
@@ -46,6 +48,7 @@ from holdfast_proto.system.asyncio_internals import awaited_future, has_callback
 T = TypeVar("T")
 
 _PLAIN_FUTURE: type[asyncio.Future[Any]] = asyncio.Future
+_RUN_TASKS = InvocationLoop.run.__code__
 _VARIABLES_MARKER = "(context variables)"
 _TASK_GROUP_ADVICE = (
     "; before Python 3.13 asyncio.timeout raises that instead of TimeoutError when a TaskGroup in its block has "
@@ -131,6 +134,13 @@ class AsyncRunner:
             return shielded.has_future(future) or shielded.has_task(getattr(waiter, "task", 0), tasks)
 
         return is_shielded
+
+    def runs_cleanup(self) -> bool:
+        return is_running_cleanup(_RUN_TASKS)
+
+    def cleanup_test(self) -> Callable[[DurableFuture[Any]], bool]:
+        tasks = cleanup_tasks(self._loop.live_tasks())
+        return lambda future: future.is_cleanup or future.task in tasks
 
     def is_owed_cancellation(self, *, also_in_cleanup: bool = False) -> bool:
         owed, task = self.cancellation.owed, asyncio.current_task(self._loop) or self._main

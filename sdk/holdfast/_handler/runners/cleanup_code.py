@@ -1,5 +1,7 @@
 """Tells whether code is cleanup: a ``finally`` block, the exit of a context manager, or an ``except`` clause.
 
+A clause that can only end by raising is cleanup at any time. Any other may be a long fallback.
+
 No exception is in flight while such code runs after a success, so only the frames show it. They are judged by their
 bytecode. The source would not do: replay depends on the answer, and the file may be missing or have changed.
 """
@@ -23,9 +25,13 @@ _AWAITS = ("GET_AWAITABLE", "GET_ANEXT")
 _NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _CANCELLATIONS = ("CancelledError", "BaseException")
 
+CODES_MAX = 10_000
+"""Most code objects whose cleanup is cached; the cache is cleared when it is full."""
+_cleanup_offsets: dict[int, tuple[CodeType, frozenset[int]]] = {}  # By id, since hashing code is slow.
+
 
 class CleanupTest:
-    """An ``except`` clause counts only if it was entered after the cancellation. Another may be a long fallback."""
+    """An ``except`` clause that the handler may get past counts only if it was entered after the cancellation."""
 
     def __init__(self, earlier: Iterable[FrameType]) -> None:
         """``earlier`` are the frames in which the handler waits before it gets the successes of its steps."""
@@ -33,7 +39,45 @@ class CleanupTest:
 
     def includes(self, frames: Sequence[FrameType]) -> bool:
         is_in_clause = any(_is_in_handler(frame) and frame not in self._in_earlier_clause for frame in frames)
-        return is_in_clause or any(map(is_in_finally, frames)) or _is_in_exit(frames)
+        return is_in_clause or any(map(_is_in_cleanup_block, frames)) or _is_in_exit(frames)
+
+
+def is_running_cleanup(outermost: CodeType) -> bool:
+    """Return whether the program's code that a call of ``outermost`` has led to is cleanup, whatever a cancellation
+    does. The exits of the SDK's own context managers have rules of their own. Every step and call asks this."""
+    frame: FrameType | None = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
+    is_in_block = has_exit = False
+    while frame is not None and (code := frame.f_code) is not outermost:
+        if OWNERS[code.co_filename] is not None:
+            is_in_block = is_in_block or _is_in_cleanup_block(frame)
+            has_exit = has_exit or code.co_name in _EXITS
+        frame = frame.f_back
+    if frame is None:  # The frames beyond the handler's would differ on replay.
+        return False
+    return is_in_block or (
+        has_exit and _is_in_exit([it for it in running_frames(outermost) if not _is_exit_of_sdk(it)])
+    )
+
+
+def waits_in_cleanup(coroutine: Any) -> bool:
+    return CleanupTest(frames := [*waiting_frames(coroutine)]).includes(frames)
+
+
+def _is_exit_of_sdk(frame: FrameType) -> bool:
+    return frame.f_code.co_name in _EXITS and _package_of(frame) == "holdfast"
+
+
+def _is_in_cleanup_block(frame: FrameType) -> bool:
+    return frame.f_lasti in (_cleanup_offsets.get(id(frame.f_code)) or _add_offsets(frame.f_code))[1]
+
+
+def _add_offsets(code: CodeType) -> tuple[CodeType, frozenset[int]]:
+    if len(_cleanup_offsets) >= CODES_MAX:
+        _cleanup_offsets.clear()
+    lines = handler_lines(code, only_finally=True) | raising_lines(code)
+    offsets = frozenset(at for start, end, line in code.co_lines() if line in lines for at in range(start, end, 2))
+    entry = _cleanup_offsets[id(code)] = code, offsets
+    return entry
 
 
 def is_in_finally(frame: FrameType) -> bool:
@@ -96,20 +140,43 @@ def _cleans_up(instructions: dict[int, dis.Instruction], targets: dict[int, int]
 
 
 def _may_await(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
-    following = dict(pairwise(instructions))
-    pending, reached = [at], set[int]()
-    while pending:
-        if (at := pending.pop()) in reached:
-            continue
-        reached.add(at)
-        instruction = instructions[at]
-        if at in targets:
-            pending.append(targets[at])
-        if instruction.opcode in dis.hasjrel:
-            pending.append(instruction.argval)
-        if not instruction.opname.startswith(_NO_SUCCESSOR):
-            pending.append(following[at])
+    reached = _reachable([at], [*_edges(instructions), *targets.items()])
     return any(instructions[offset].opname in _AWAITS for offset in reached)
+
+
+def raising_lines(code: CodeType) -> frozenset[int]:
+    """Return the lines of the code's ``except`` clauses from which only an error leads out."""
+    if not (lines := handler_lines(code, only_finally=False)):
+        return lines
+    instructions = {each.offset: each for each in dis.Bytecode(code)}
+    line_at = {at: line for start, end, line in code.co_lines() if line is not None for at in range(start, end, 2)}
+    exits = [
+        at
+        for at, each in instructions.items()
+        if each.opname.startswith("RETURN")
+        or (at in line_at and line_at[at] not in lines and each.opname.startswith("CALL"))
+    ]
+    leaving = _reachable(exits, [(end, start) for start, end in _edges(instructions)])
+    return lines - {line_at.get(at) for at in leaving}
+
+
+def _edges(instructions: dict[int, dis.Instruction]) -> Iterator[tuple[int, int]]:
+    """Yield the offsets of each instruction and of each that may follow it without an error."""
+    for at, following in pairwise(instructions):
+        if not instructions[at].opname.startswith(_NO_SUCCESSOR):
+            yield at, following
+    yield from ((at, each.argval) for at, each in instructions.items() if each.opcode in dis.hasjrel)
+
+
+def _reachable(starts: list[int], edges: Iterable[tuple[int, int]]) -> set[int]:
+    ends: dict[int, list[int]] = {}
+    for start, end in edges:
+        ends.setdefault(start, []).append(end)
+    pending, reached = [*starts], set(starts)
+    while pending:
+        pending += (new := [end for end in ends.get(pending.pop(), ()) if end not in reached])
+        reached.update(new)
+    return reached
 
 
 def _exception_targets(bytecode: Any) -> dict[int, int]:

@@ -23,7 +23,9 @@ def may_raise_cancellation(journal: Journal, invocation: Invocation, calls: Open
     if not calls.are_ids_known:
         return False
     attempt = invocation.active_attempt
-    return cancellation.delivered > 1 or journal.rules < STOP_RULES or attempt is None or not attempt.stop_steps()
+    if cancellation.delivered > 1 or journal.rules < STOP_RULES or attempt is None or not attempt.stop_steps():
+        return True
+    return may_raise_cancellation(journal, invocation, calls)
 
 
 def ends_owed_cancellation(outcome: Outcome, journal: Journal) -> bool:

@@ -1,4 +1,4 @@
-"""Puts a cancellation off for each task that a late success has led into cleanup; see `step_stop`.
+"""Puts a cancellation off for each task that cleans up, or that a late success leads into cleanup; see `step_stop`.
 
 The tasks first run on with the successes, and all are *owed* the cancellation. It is then passed along their awaits as
 usual, but stops at a task that cleans up. That one stays owed, until it waits outside of cleanup.
@@ -7,25 +7,44 @@ usual, but stops at a task that cleans up. That one stays owed, until it waits o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from holdfast._handler.runners.cleanup_code import CleanupTest, running_frames, waiting_frames
+from holdfast._handler.runners.cleanup_code import CleanupTest, running_frames, waiting_frames, waits_in_cleanup
 from holdfast._handler.runners.loop import InvocationLoop
+from holdfast._handler.runners.shields import LiveTasks
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast_proto.system.asyncio_internals import awaited_future
+
+
+def cleanup_tasks(tasks: LiveTasks) -> set[int]:
+    """Return the serials of the tasks that were created by cleanup which is still under way, and of their offspring."""
+    found = set[int]()
+    for serial, task in tasks.items():
+        creator = tasks.get(task.creator) if serial else None
+        if creator is not None and (
+            creator.serial in found or (task.is_cleanup and waits_in_cleanup(creator.get_coro()))
+        ):
+            found.add(serial)
+    return found
 
 
 class OwedTasks:
     """Create it just before the successes are delivered."""
 
-    def __init__(self, loop: InvocationLoop) -> None:
+    def __init__(self, loop: InvocationLoop, cleaning: Iterable[int]) -> None:
+        """``cleaning`` has the serials of the tasks whose steps or calls were spared."""
         self._loop = loop
         tasks = self._tasks = loop.live_tasks()
         self._newest = loop.newest_serial  # of `_tasks`
         self._awaited = {serial: awaited_future(task) for serial, task in tasks.items()}
         self._cleanup = CleanupTest(frame for task in tasks.values() for frame in waiting_frames(task.get_coro()))
+        self._cleaning = set(cleaning)  # and those for whose cleanup they work
+        helpers = cleanup_tasks(tasks) if self._cleaning else ()
+        for serial in reversed(tasks):
+            if serial in self._cleaning and serial in helpers:
+                self._cleaning.add(tasks[serial].creator)
         self._told: set[int] = set()  # The serials of those that the SDK has given the error before it was passed on.
         self._owed: dict[int, DurableTask[Any]] = {}
         self._unchecked: set[int] = set()  # The serials of those that may have left their cleanup.
@@ -51,7 +70,7 @@ class OwedTasks:
         if task.serial in self._told:
             self._told.remove(task.serial)
             return True
-        if is_first and self._has_moved(task) and self._task_in_cleanup(task) is not None:
+        if is_first and self._may_clean_up(task) and self._task_in_cleanup(task) is not None:
             self._owed[task.serial] = task
             self._unchecked.add(task.serial)
         return task.serial in self._owed
@@ -85,16 +104,16 @@ class OwedTasks:
         return task if self._waits_in_cleanup(task) else self._creator_in_cleanup(task)
 
     def _creator_in_cleanup(self, task: DurableTask[Any]) -> DurableTask[Any] | None:
-        """A creator that has waited in cleanup since before the cancellation may be joining ordinary work."""
-        return next((it for it in self._creators(task) if self._has_moved(it) and self._waits_in_cleanup(it)), None)
+        return next((it for it in self._creators(task) if self._may_clean_up(it) and self._waits_in_cleanup(it)), None)
 
     def _waits_in_cleanup(self, task: DurableTask[Any]) -> bool:
         """An exit may return the future of its step, and then has no frame."""
         is_flagged = getattr(awaited_future(task), "is_cleanup", False)
         return is_flagged or self._cleanup.includes([*waiting_frames(task.get_coro())])
 
-    def _has_moved(self, task: DurableTask[Any]) -> bool:
-        return self._awaited.get(task.serial) is not awaited_future(task)
+    def _may_clean_up(self, task: DurableTask[Any]) -> bool:
+        """Any other task that has waited in cleanup since before the cancellation sleeps, or joins ordinary work."""
+        return task.serial in self._cleaning or self._awaited.get(task.serial) is not awaited_future(task)
 
     def _creators(self, task: DurableTask[Any]) -> Iterator[DurableTask[Any]]:
         if task.serial > self._newest:

@@ -46,11 +46,11 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     step_id: int
     """Its completion id. This and the following apply to a step."""
     task = 0
-    """The `Runner.task_serial` of the task that has issued it. A call has it once a cancellation waits for it."""
+    """The `Runner.task_serial` of the task that has issued it. A call has it once a cancellation has come."""
     is_wait = False
     """Whether it is one of the SDK's own, which only waits for other steps."""
     is_cleanup = False
-    """Whether it was issued although a cancellation had waited for steps or calls. This applies to a call too."""
+    """Whether cleanup has issued it, so that the first cancellation spares it. This applies to a call too."""
     is_stopping = False
     """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
 
@@ -181,6 +181,14 @@ class Runner(Protocol):
 
     def shield_test(self) -> Callable[[Any], bool]:
         """Return a test for whether a `Waiter` belongs to work that a shield protects now."""
+        ...
+
+    def runs_cleanup(self) -> bool:
+        """Return whether the running code is cleanup even without a cancellation; see `cleanup_code`."""
+        ...
+
+    def cleanup_test(self) -> Callable[[DurableFuture[Any]], bool]:
+        """Return a test for whether an open step or call belongs to cleanup, directly or through its task."""
         ...
 
     def is_owed_cancellation(self, *, also_in_cleanup: bool = False) -> bool:

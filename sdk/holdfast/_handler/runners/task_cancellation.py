@@ -88,7 +88,7 @@ class TaskCancellation:
         self._shielded = ShieldedWork(loop)
         """What shields have protected since then. Each cancellation replaces it, so a shield holds against only one."""
         self._earlier_calls: set[OpenCall] = set()
-        """Until `owed` is passed on, those that preceded the late successes. Only cleanup makes further calls."""
+        """Until `owed` is passed on, those that are no cleanup. Only cleanup makes further calls."""
         self._saga_tasks: set[int] = set()
         """In ENDING_SAGAS, the serials of the tasks that are awaited: each has been in a saga with undos."""
         self._stopped_tasks: set[int] = set()
@@ -121,9 +121,10 @@ class TaskCancellation:
 
     def deliver_successes(self, stop: PendingStop) -> None:
         """Let the tasks run on with the late successes. Their sagas can only undo. `pay_owed` must follow."""
-        owed = self.owed = OwedTasks(self._loop)
+        spared = {id(future): future.task for future in stop.take_spared()}
+        owed = self.owed = OwedTasks(self._loop, spared.values())
         request = CancelRequest(self._journal.cancellation.error(), partial(_on_reach, self._calls), owed.puts_off)
-        self._latest, self._earlier_calls = request, set(self._calls.calls)
+        self._latest, self._earlier_calls = request, {it for it in self._calls.calls if id(it.future) not in spared}
         tasks = self._loop.live_tasks()
         for serial in {0, *(future.task for future in stop.deliver_successes())} & tasks.keys():
             request.on_reach(tasks[serial])

@@ -152,6 +152,8 @@ class DurableTask(asyncio.Task[T]):
     """The latest cancellation of the invocation that has reached this task."""
     was_shielded = False
     """Whether a shield kept the invocation's first cancellation from it or its creator, and no later one reached it."""
+    is_cleanup = False
+    """Whether cleanup has created it."""
     ignores_shield = False
     """Whether a shield directly around it protects nothing; see `holdfast.adapters.ignore_shield`."""
     _requests = 0  # How many of asyncio's count of cancellations are the invocation's.

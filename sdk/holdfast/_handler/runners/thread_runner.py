@@ -28,7 +28,7 @@ from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.runners.cleanup_code import CleanupTest, running_frames
+from holdfast._handler.runners.cleanup_code import CleanupTest, is_running_cleanup, running_frames
 from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import OpenCalls
@@ -161,6 +161,12 @@ class ThreadRunner:
         shielded = self._awaits if self._is_shielding else None
         return lambda waiter: shielded is not None and getattr(waiter, "future", waiter) is shielded
 
+    def runs_cleanup(self) -> bool:
+        return is_running_cleanup(ThreadRunner._run.__code__)
+
+    def cleanup_test(self) -> Callable[[DurableFuture[Any]], bool]:
+        return lambda future: future.is_cleanup
+
     def is_owed_cancellation(self, *, also_in_cleanup: bool = False) -> bool:
         owed = self._owed
         return owed is not None and (also_in_cleanup or not owed.includes(running_frames(ThreadRunner._run.__code__)))
@@ -227,9 +233,10 @@ class ThreadRunner:
         assert awaits is not None, "the handler is blocked"
         stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
+        spared = set() if stop is None else set(map(id, stop.take_spared()))
         if stop is not None:
             stop.deliver_successes()
-            if awaits.done():
+            if awaits.done() or id(awaits) in spared:
                 self._owed = CleanupTest(running_frames(ThreadRunner._run.__code__, self._thread))
         self._calls.cancel_blocks(self._calls.blocks or ())
         journal.enter()
@@ -237,12 +244,14 @@ class ThreadRunner:
             if journal.rules < TASK_RULES:
                 self._calls.fail_awaited_futures()
                 return
-            self._calls.pass_on_cancellation(lambda call: self._is_shielding and call.future is awaits)
+            self._calls.pass_on_cancellation(
+                lambda call: id(call.future) in spared or (self._is_shielding and call.future is awaits)
+            )
         finally:
             journal.leave()
         if self._is_shielding:
             self._interruption = journal.cancellation.error()
-        else:
+        elif id(awaits) not in spared:
             awaits.fail(journal.cancellation.error())
         self._fail_without_result()
 

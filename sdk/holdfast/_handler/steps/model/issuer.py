@@ -150,8 +150,10 @@ class StepIssuer(msgspec.Struct, eq=False):
         future = self._runner.future(kind.decode)
         future.decode_failure = rebuild_terminal_error if failures is None else failures.decode
         future.is_step, future.step_id = True, number
-        if task or after or stop is not None:
-            future.task, future.is_wait, future.is_cleanup = self._runner.task_serial, bool(after), stop is not None
+        if task or after:
+            future.task, future.is_wait = self._runner.task_serial, bool(after)
+        if stop is not None or self._runner.runs_cleanup():
+            future.task, future.is_cleanup = self._runner.task_serial, True
         journal.completions.wait(number, future)
         if recorded is not None and not new.item:
             task = recorded_task(recorded)

@@ -16,7 +16,7 @@ sleep can't reach a Lambda function whose step hangs.
 
 Code that is owed the cancellation begins no step and no call. Such a command is *refused*: it is not recorded, and its
 future raises the cancellation. Cleanup is never refused. It would have run if the cancellation had been raised at the
-step.
+step. For the same reason, the steps and calls that cleanup has already begun are *spared*: they are not stopped.
 """
 
 from __future__ import annotations
@@ -60,9 +60,10 @@ class StepStop:
         self._held: list[_Notification] = []
         self._without_result: list[DurableFuture[Any]] = []
         self._refused_calls: list[DurableFuture[Any]] = []
+        self._spared: list[DurableFuture[Any]] = []
 
     def begin(self, issuer: StepIssuer, clock: HandlerClock, wait: Callable[[frozenset[int]], Any]) -> bool:
-        """Stop the open steps and calls, and return whether the handler still wants any.
+        """Stop the open steps and calls that are no cleanup, and return whether the handler still wants any at all.
 
         ``wait`` is the function of the SDK's step."""
         journal, is_shielded = self._journal, self._runner.shield_test()
@@ -71,13 +72,19 @@ class StepStop:
         futures = {n: waiters[n].future_of_step() for n in journal.completions.open_steps() if n not in self._shielded}
         steps = {number: future for number, future in futures.items() if not (future.done() or future.is_wait)}
         calls = {n: each for n, each in waiters.items() if isinstance(each, OpenCall) and n not in self._shielded}
-        wanted = {number: call for number, call in calls.items() if not call.future.done()}
-        if not (steps or wanted):
+        for call in calls.values():
+            call.future.task = call.task
+        open_work = steps | {number: call.future for number, call in calls.items() if not call.future.done()}
+        if not open_work:
             return False
+        is_cleanup = self._runner.cleanup_test()
+        for number, future in open_work.items():
+            if is_cleanup(future):
+                self._spared.append(future)
+                del (steps if number in steps else calls)[number]
+        wanted = {number: call for number, call in calls.items() if not call.future.done()}
         for future in steps.values():
             future.is_stopping = True
-        for call in wanted.values():
-            call.future.task = call.task
         self._stopped = steps | {number: call.future for number, call in calls.items()}
         self._without_result, self._cancelled_calls, self._call_wait.running = [*steps.values()], calls, wanted
         journal.cancellation.set_stop(self)
@@ -145,6 +152,10 @@ class StepStop:
     @property
     def has_waited(self) -> bool:
         return not (self._wait_step or self._call_wait.running)
+
+    def take_spared(self) -> list[DurableFuture[Any]]:
+        spared, self._spared = self._spared, []
+        return spared
 
     def deliver_successes(self) -> list[DurableFuture[Any]]:
         completions, held, self._held = self._journal.completions, self._held, []

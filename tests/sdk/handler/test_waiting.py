@@ -51,6 +51,20 @@ async def test_cancelling_reaches_the_child_and_lets_the_handler_compensate(
     await check_every_prefix(driver, record)
 
 
+async def test_the_step_in_which_a_cancellation_waits_is_the_same_in_each_attempt(make_driver: MakeDriver) -> None:
+    shop, is_released = Service("shop"), asyncio.Event()
+
+    @shop.handler
+    async def pack(ctx: Context) -> None:
+        await ctx.step(name="wait")(lambda: is_released.wait())
+
+    driver = make_driver(shop, replay=False)
+    record = driver.begin(pack)
+    assert await cancelled(driver, record) == "409 cancelled"
+    is_released.set()
+    await check_every_prefix(driver, record)
+
+
 async def waits_in_sleep(ctx: Context) -> str:
     await asyncio.sleep(1000)
     return "never"

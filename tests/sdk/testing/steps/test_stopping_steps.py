@@ -819,7 +819,7 @@ async def test_a_restart_of_the_node_adds_no_try_to_a_step_that_has_noticed_its_
 
 
 async def test_a_thread_that_outlasts_the_wait_still_ends_its_step_if_it_is_first(monkeypatch):
-    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(retry_rules, "full_thread_wait_seconds", lambda _, failures, __: 0.01 + failures * SECONDS_MAX)
     never = threading.Event()
 
     def slow() -> str:

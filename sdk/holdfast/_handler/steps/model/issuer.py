@@ -213,7 +213,7 @@ class StepIssuer(msgspec.Struct, eq=False):
     def start_stop_wait(self, function: Callable[[], Any], after: frozenset[int]) -> DurableFuture[None]:
         """Issue the step in which a cancellation waits. Unlike the others, it waits only for a limited time."""
         # The function holds a time of this process, which must not become the mark of the command.
-        future = self.start({"name": RUNNING_STEPS_WAIT, "identity": RUNNING_STEPS_WAIT}, function, (), {}, after)
+        future = self.start({"name": RUNNING_STEPS_WAIT, "identity": ""}, function, (), {}, after)
         if self.new_steps and self.new_steps[-1].future is future:
             self.new_steps[-1].limit_wait()
         return cast("DurableFuture[None]", future)

@@ -19,7 +19,6 @@ from holdfast._handler.journal.rules import STOP_RULES, TASK_RULES
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
 from holdfast._handler.runners.tasks import DurableTask
-from holdfast._handler.sameness.contents import streams_in
 from holdfast._handler.steps.process.awaited_threads import StepThreads
 from holdfast._handler.steps.process.function_calls import expect_function_calls
 from holdfast._handler.steps.reports.items import retract
@@ -54,7 +53,7 @@ __all__ = [
     "skip_frames",
     "was_cancelled",
     "watch_closure",
-    "watch_streams",
+    "watch_uncopied",
     "without_handover",
 ]
 
@@ -145,7 +144,7 @@ def is_in_step() -> bool:
 
 
 def watch_closure(function: object) -> AbstractContextManager[None]:
-    """In an agent's step: return the block in which to call a tool, whose ``function`` may have a closure.
+    """In an agent's step: return the block in which to call a tool or a hook, whose ``function`` may have a closure.
 
     If the tool changes that and fails, it is retried by a replay, unless other tools have changed theirs.
     """
@@ -161,15 +160,18 @@ def watch_closure(function: object) -> AbstractContextManager[None]:
     return steps.arguments.tools.watching(step, function, on_collected)
 
 
-def watch_streams(name: str, value: object) -> None:
-    """In an agent's step: note the files and iterators in a value before they are used.
+def watch_uncopied(name: str, value: object) -> None:
+    """In an agent's step: note the files, iterators, tables and other objects in C in a value before they are used.
 
-    If the step reads from one and fails, its retry waits for a replay of the handler. ``name`` is for messages.
+    If the step changes one and fails, its retry waits for a replay of the handler. ``name`` is for messages.
     """
     invocation, is_handler, step = CURRENT.get()
-    if invocation is not None and not is_handler and (streams := streams_in(value)):
+    attempt = None if invocation is None or is_handler else cast("Attempt | None", invocation.active_attempt)
+    if invocation is None or attempt is None or attempt.steps is None:
+        return
+    if (contents := attempt.steps.arguments.tools.read_uncopied(value)) is not None:
         notes = notes_of(invocation, step)
-        notes.streams = {**(notes.streams or {}), name: streams}
+        notes.uncopied = {**(notes.uncopied or {}), name: contents}
 
 
 def began_on_earlier_sdk(rules: int = TASK_RULES) -> bool:

@@ -241,3 +241,133 @@ async def test_a_closure_that_outlives_the_handler_is_left_alone(caplog):
 
     assert await play(with_tools, fetch) == [1, 2, 3, 4, 5]
     assert "may have changed" not in caplog.text
+
+
+def agent_with(client, **options):
+    from agents import Agent, OpenAIChatCompletionsModel
+
+    return Agent("clerk", model=OpenAIChatCompletionsModel("scripted", client), **options)
+
+
+async def run_openai(agent):
+    from agents import RunConfig
+
+    from holdfast.agents.openai_agents import durable
+
+    await durable(agent, tool_retry=RETRY, model_retry=RETRY).run("Go", run_config=RunConfig(tracing_disabled=True))
+
+
+async def guardrail(client, take, deps):
+    from agents import GuardrailFunctionOutput, input_guardrail
+
+    @input_guardrail
+    def check(run, agent, text):
+        return GuardrailFunctionOutput(take(deps), tripwire_triggered=False)
+
+    await run_openai(agent_with(client, input_guardrails=[check]))
+
+
+async def on_handoff(client, take, deps):
+    from agents import handoff
+
+    onward = handoff(agent_with(client), tool_name_override="publish", on_handoff=lambda run: take(deps))
+    await run_openai(agent_with(client, handoffs=[onward]))
+
+
+async def output_validator(client, take, deps):
+    from pydantic_ai import Agent
+    from pydantic_ai.models.test import TestModel
+
+    from holdfast.agents.pydantic_ai import durable
+
+    agent = Agent(TestModel(), name="clerk")
+    agent.output_validator(lambda output: take(deps))
+    await durable(agent, tool_retry=RETRY).run("Go")
+
+
+async def graph_node(client, take, deps):
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    from holdfast.agents.langgraph import durable
+
+    graph = StateGraph(MessagesState).add_node("take", lambda state: {"messages": [take(deps)]})
+    await durable(graph.add_edge(START, "take").compile(), model_retry=RETRY).ainvoke({"messages": []})
+
+
+async def graph_task(client, take, deps):
+    from langgraph.func import entrypoint, task
+
+    from holdfast.agents.langgraph import durable
+
+    @task
+    async def fetch() -> str:
+        return take(deps)
+
+    @entrypoint()
+    async def flow(_: int) -> str:
+        return await fetch()
+
+    await durable(flow, model_retry=RETRY).ainvoke(1)
+
+
+@pytest.mark.parametrize("run", [guardrail, on_handoff, output_validator, graph_node, graph_task])
+async def test_a_retried_hook_or_node_gets_its_closure_unchanged(run, caplog):
+    def build():
+        items, taken = ["a", "b", "c", "d"], []
+
+        def take(deps: Deps) -> str:
+            taken.append(items.pop())
+            if step_attempt() == 1:
+                raise ConnectionError
+            return "done"
+
+        return take, taken
+
+    assert await play(run, build, calls=["publish"] * (run is on_handoff)) == ["d"]
+    assert "may have changed" not in caplog.text
+
+
+@pytest.mark.parametrize("rows", [1, 100_000], ids=["compared", "too large"])
+@pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
+async def test_a_retried_tool_gets_a_table_in_deps_unchanged(run, rows, caplog):
+    import pandas as pd
+
+    def scale(deps: Deps) -> str:
+        deps.files[0]["cents"] //= 10
+        UPLOADS.append(b"%d" % deps.files[0]["cents"][0])
+        if step_attempt() == 1:
+            raise ConnectionError
+        return "done"
+
+    async def with_table(client, tool, _):
+        await run(client, tool, Deps([pd.DataFrame({"cents": [2500] * rows})]))
+
+    UPLOADS.clear()
+    await play(with_table, lambda: (scale, None))
+    assert UPLOADS == [b"250"] * 2
+    assert "may have changed" not in caplog.text
+
+
+async def test_a_parallel_tool_does_not_hide_a_change_of_an_array_in_deps():
+    import numpy as np
+    from pydantic_ai import RunContext
+
+    async def run(client, *_):
+        has_failed, notes = asyncio.Event(), []
+
+        async def scale(run: RunContext[Deps]) -> None:
+            run.deps.files[0][0] //= 10
+            UPLOADS.append(b"%d" % run.deps.files[0][0])
+            if step_attempt() == 1:
+                has_failed.set()
+                raise ConnectionError
+
+        async def mail() -> None:
+            notes.append("mailing")
+            await has_failed.wait()
+
+        await with_tools(client, [mail, scale], Deps([np.array([2500])]))
+
+    UPLOADS.clear()
+    await play(run, lambda: (None, None), calls=["mail scale"])
+    assert UPLOADS == [b"250"] * 2

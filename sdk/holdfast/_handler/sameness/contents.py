@@ -11,12 +11,11 @@ from collections import deque
 from collections.abc import Container, Iterable
 from enum import IntEnum, auto
 from functools import partial
-from inspect import getattr_static
 from operator import is_
-from types import CellType, FunctionType, MemberDescriptorType
+from types import CellType, FunctionType
 from typing import Any
 
-from holdfast._handler.sameness.fingerprint import MEMBERS_PER_OBJECT, SMALL_MEMBERS_MAX, are_equal
+from holdfast._handler.sameness.fingerprint import MEMBERS_PER_OBJECT, are_equal
 from holdfast._handler.sameness.lasting import LastingValues
 from holdfast._handler.sameness.mutable_data import (
     SCALARS,
@@ -24,6 +23,7 @@ from holdfast._handler.sameness.mutable_data import (
     bound_members,
     class_of,
     frozen_members,
+    holds_mutable_data,
     is_module_level,
     named_members,
     nature_of,
@@ -43,9 +43,9 @@ _Members = tuple[list[Any], list[Any]]
 
 class Change(IntEnum):
     FILLED = auto()
-    """It has a new key, attribute or member of a set, or a value in place of None. Doing that again changes nothing."""
+    """It has a new key or attribute, or a value in place of None, as a cache does after its use."""
     APPENDED = auto()
-    """A sequence has grown at its end."""
+    """A sequence has grown at its end, or a set has a new member."""
     OVERWRITTEN = auto()
     """Something that it held is gone."""
 
@@ -53,13 +53,13 @@ class Change(IntEnum):
 class Part:
     """A container, an object, a variable's cell, or an opaque value, with what it held when it was last read."""
 
-    __slots__ = ("change", "is_opaque", "is_private", "members", "value")
+    __slots__ = ("change", "is_of_client", "is_opaque", "members", "value")
 
-    def __init__(self, value: Any, members: _Members, *, is_private: bool, is_opaque: bool) -> None:
+    def __init__(self, value: Any, members: _Members, *, is_of_client: bool, is_opaque: bool) -> None:
         self.value = value
         self.members = members
-        self.is_private = is_private
-        """Whether the way to it leads through an attribute whose name begins with an underscore."""
+        self.is_of_client = is_of_client
+        """Whether it belongs to what may be a client, such as a cache on disk, whose state changes with any use."""
         self.is_opaque = is_opaque
         """Whether it is read like a fingerprint, which is slow."""
         self.change: Change | None = None
@@ -91,19 +91,12 @@ def _may_be_data(kind: Any, app: str) -> bool:
     return kind not in SCALARS and nature_of_class(kind, app) not in ("constant", "handle")
 
 
-def streams_in(value: Any) -> list[Stream]:
-    """Return the files and iterators in a value or a function. Of a large value, only the upper levels are searched."""
-    return Contents(value, "", (), SMALL_MEMBERS_MAX, reads_opaque=False).streams
-
-
 class Contents:
     """All parts and streams of one value. ``lasting`` has the ids of values that are left out."""
 
     __slots__ = ("_app", "_members_max", "_unread", "_unreadable", "members", "parts", "streams")
 
-    def __init__(
-        self, value: Any, app: str, lasting: Container[int], members_max: int, *, reads_opaque: bool = True
-    ) -> None:
+    def __init__(self, value: Any, app: str, lasting: Container[int], members_max: int) -> None:
         self._app = app
         self._members_max = members_max
         self.parts: list[Part] = []
@@ -113,8 +106,8 @@ class Contents:
         self._unread: list[object] = []  # the parts that were too large, or that a thread was changing
         self._unreadable: list[object] = []  # those that hide their state
         seen = set[int]()
-        public, private = deque[Any]([value]), deque[Any]()
-        while queue := public or private:
+        plain, of_clients = deque[Any]([value]), deque[Any]()
+        while queue := plain or of_clients:
             each = queue.popleft()
             if not _may_be_data(class_of(each), app) or id(each) in seen or id(each) in lasting:
                 continue
@@ -124,15 +117,15 @@ class Contents:
                 break
             self.members += MEMBERS_PER_OBJECT
             try:
-                self._read(each, queue, private, reads_opaque)
+                self._read(each, queue, of_clients)
             except Exception:  # noqa: BLE001 - it is too large, or is being changed by a thread
                 self._unread.append(each)
 
-    def _read(self, value: Any, queue: deque[Any], private: deque[Any], reads_opaque: bool) -> None:
-        """Note one value, and add what it holds to its own ``queue``, or to the ``private`` one."""
+    def _read(self, value: Any, queue: deque[Any], of_clients: deque[Any]) -> None:
+        """Note one value, and add what it holds to its own ``queue``, or to that for the parts of clients."""
         kind, nature = class_of(value), nature_of(value, self._app)
         if nature == "opaque" and hasattr(kind, "close") and not is_stream(kind):
-            queue = private  # It may be a client, such as a cache on disk, whose state changes with any use.
+            queue = of_clients
         if nature == "opaque" and is_stream(kind):
             self.streams.append(stream := Stream(value, self._app))
             queue += stream.inner
@@ -143,35 +136,38 @@ class Contents:
             self._count(len(held))
             queue += held
         elif nature == "opaque" and kind is not CellType and not is_read_by_attributes(kind, self._app):
-            if reads_opaque:
-                self._read_opaque(value, is_private=queue is private)
+            self._read_opaque(value, is_of_client=queue is of_clients)
         elif nature != "handle":
             if nature == "container":
                 self._count(len(value))
             keys, values = members = _members_of(value)
-            self.parts.append(Part(value, members, is_private=queue is private, is_opaque=False))
-            if nature == "container" or kind is CellType:
-                queue += () if SCALARS.issuperset(map(class_of, values)) else values
-                return
-            self._count(len(keys))
-            is_archive = package_of(kind) in _ARCHIVE_PACKAGES
-            for name, each in zip(keys, values, strict=True):
-                if not (type(each) in SCALARS or (is_archive and is_stream(class_of(each)))):
-                    (private if name.startswith("_") else queue).append(each)
+            self.parts.append(Part(value, members, is_of_client=queue is of_clients, is_opaque=False))
+            if nature == "container" and kind.__dictoffset__:
+                queue.append(vars(value))
+            elif nature != "container" and kind is not CellType:
+                self._count(len(keys))
+                if package_of(kind) in _ARCHIVE_PACKAGES:
+                    values = [each for each in values if not is_stream(class_of(each))]
+            queue += () if SCALARS.issuperset(map(class_of, values)) else values
 
     def _count(self, members: int) -> None:
         if self.members + members > self._members_max:
             raise OverflowError
         self.members += members
 
-    def _read_opaque(self, value: Any, *, is_private: bool) -> None:
+    def _read_opaque(self, value: Any, *, is_of_client: bool) -> None:
         reader = OpaqueReader(self._app, self._members_max - self.members)
         state = reader.read(value)
         self.members = self._members_max - reader.members_left
         if state is not None:
-            self.parts.append(Part(value, ([], state), is_private=is_private, is_opaque=True))
-        else:
+            self.parts.append(Part(value, ([], state), is_of_client=is_of_client, is_opaque=True))
+        if state is None or not reader.is_complete:
             (self._unread if reader.is_too_large else self._unreadable).append(value)
+
+    def keep_only_opaque(self) -> None:
+        """Forget the containers and ordinary objects, and keep the streams and the values with state in C."""
+        self.parts = [each for each in self.parts if each.is_opaque]
+        self._unread = [each for each in self._unread if nature_of(each, self._app) == "opaque"]
 
     def unknown(self) -> list[object]:
         """Return the parts of which `compare` would miss a change. Telling immutable ones may copy them."""
@@ -190,10 +186,15 @@ class Contents:
                     part.change = Change.OVERWRITTEN
 
     def accept_changes(self) -> None:
-        """Let the changes since the last `compare` count as none, except for those of opaque parts."""
+        """Let the changes since the last `compare` count as none, except for those of opaque parts.
+
+        The data that they have added is not read, so it becomes `unknown`."""
         for part in self.parts:
-            if not part.is_opaque:
-                self._read_again(part)
+            before = part.members[1]
+            if not part.is_opaque and self._read_again(part) and not self._unread:
+                known = {*map(id, before)}
+                added = (each for each in part.members[1] if id(each) not in known)
+                self._unread += (each for each in added if holds_mutable_data(None, [each], self._app))
 
     def _read_again(self, part: Part) -> bool:
         """Return whether the part holds other objects than before."""
@@ -208,22 +209,19 @@ class Contents:
 
     def _change_of(self, part: Part, before: _Members) -> Change | None:
         (old_keys, old_values), (new_keys, new_values) = before, part.members
-        kind = class_of(part.value)
-        is_object = nature_of_class(kind, self._app) != "container" and kind is not CellType
+        is_set = issubclass(class_of(part.value), set)
         old = dict(zip(map(_key_of, old_keys), old_values, strict=False) if old_keys else enumerate(old_values))
         new = dict(zip(map(_key_of, new_keys), new_values, strict=False) if new_keys else enumerate(new_values))
-        if not old.keys() <= new.keys():
+        if not (old.keys() <= new.keys() if is_set else [*old] == [*new][: len(old)]):
             return Change.OVERWRITTEN
         changes: list[Change] = []
         for key, value in new.items():
             if key in old and are_equal([old[key]], [value], self._app):
                 continue
-            if old.get(key) is not None:
+            if old.get(key) is not None or is_stream(class_of(value)):  # A new iterator is no cache, but is used up.
                 changes.append(Change.OVERWRITTEN)
-            elif key not in old and not new_keys:
-                changes.append(Change.APPENDED)
-            elif not (part.is_private or (is_object and _is_cache(kind, str(key)))):
-                changes.append(Change.FILLED)
+            else:
+                changes.append(Change.APPENDED if is_set or (key not in old and not new_keys) else Change.FILLED)
         return max(changes, default=None)
 
 
@@ -252,9 +250,3 @@ def _are_identical(old: list[Any], new: list[Any]) -> bool:
 def _key_of(key: Any) -> Any:
     """Return what identifies a key without calling its ``__hash__``."""
     return key if type(key) in SCALARS else (id(key),)
-
-
-def _is_cache(kind: Any, name: str) -> bool:
-    """Return whether reading the object may have filled the attribute: it is private, or its class computes it."""
-    computed = class_of(getattr_static(kind, name, None))
-    return name.startswith("_") or (computed is not MemberDescriptorType and hasattr(computed, "__get__"))

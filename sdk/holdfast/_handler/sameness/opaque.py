@@ -1,7 +1,7 @@
 """Reads the state that a value keeps in C, such as that of a protobuf message, a Polars table or a random generator.
 
-It asks the value what it would pickle. That only shows *that* it has changed, so explicit arguments, which must be
-provably unchanged, do without it. The state never leaves the process, and nothing is ever built from it.
+It asks the value what it would pickle. A class may leave state out of that, so only for some libraries does it prove
+that nothing has changed. The state never leaves the process, and nothing is ever built from it.
 """
 
 from __future__ import annotations
@@ -14,15 +14,20 @@ from typing import Any, cast
 
 from holdfast._handler.sameness.fingerprint import BYTES_PER_MEMBER, Fingerprint, Reader
 from holdfast._handler.sameness.mutable_data import class_of, nature_of_class, wraps_file
-from holdfast._values.classes.handles import has_only_attributes, is_own_class
+from holdfast._values.classes.handles import has_only_attributes, is_own_class, package_of
 
 _PICKLING_METHODS = ("__getstate__", "__reduce__", "__reduce_ex__")
 _SIZES = ("nbytes", "estimated_size")
 """Arrays and tables tell their size by one of these, so a huge one is never serialised."""
+_PICKLED_WHOLE = frozenset(("builtins", "google", "numpy", "pandas", "polars", "pyarrow", "random"))
+"""The packages whose objects are known to pickle all of their data."""
 _HEAP_TYPE = 1 << 9  # in ``__flags__``. Extensions in Rust call their module "builtins" too, but have this flag.
 
 
 class OpaqueReader(Reader):
+    is_complete = True
+    """False if it has read an object that may have further state."""
+
     def read(self, value: Any) -> Fingerprint:
         """Keep only the constants, because each reading creates the containers of a pickled state anew."""
         if (found := super().read(value)) is None:
@@ -47,6 +52,9 @@ class OpaqueReader(Reader):
             size: Any = getattr(value, name, 0)
             size = cast("Any", size() if callable(size) else size)
             self._count(int(size) // BYTES_PER_MEMBER)
+        kind = class_of(value)
+        if _PICKLED_WHOLE.isdisjoint(map(package_of, kind.__mro__[:-1])) or is_own_class(kind, {self._app}):
+            self.is_complete = False
         reduced = value.__reduce_ex__(4)
         return [*reduced[1:3], *(list(members or ()) for members in reduced[3:5])]
 

@@ -23,7 +23,7 @@ from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from holdfast._values.classes.handles import is_python_class
-from holdfast.adapters import watch_streams
+from holdfast.adapters import watch_uncopied
 from holdfast.agents._recording.values import warn_once
 from holdfast.agents._shared_data.activity import Threads, follow
 from holdfast.agents._shared_data.changes import Changes, apply_changes
@@ -186,9 +186,9 @@ class Loan:
     def draft(self, *, may_hold_streams: bool = True) -> _Drafting:
         """In the step: provide the object for one execution, and undo the changes that it does not commit.
 
-        The copy shares files and iterators with the object, so only a replay undoes their use."""
+        The copy shares files, iterators and tables with the object, so only a replay undoes their use."""
         if may_hold_streams:
-            watch_streams(self._name, self._shared.value)
+            watch_uncopied(self._name, self._shared.value)
         return _Drafting(self._shared, self)
 
     def warn_of_kept_change(self) -> None:

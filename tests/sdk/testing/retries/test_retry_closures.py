@@ -57,6 +57,57 @@ class Order:
         return self.lines.pop()
 
 
+class Feed:
+    def __init__(self) -> None:
+        self._cursor, self._buffer = 0, list[int]()
+        self._rows: Any = None
+
+    @cached_property
+    def rows(self) -> Any:
+        return iter([1, 2])
+
+    @cached_property
+    def pending(self) -> list[int]:
+        return [1, 2]
+
+    def take(self) -> int:
+        self._cursor += 1
+        return self._cursor
+
+    def flush(self) -> int:
+        self._buffer.append(1)
+        return len(self._buffer)
+
+    def read(self) -> list[int]:
+        self._rows = self._rows or iter([1, 2])
+        return list(self._rows)
+
+
+class Batch(list[int]):
+    def __init__(self) -> None:
+        self.sent = 0
+
+    def number(self) -> int:
+        self.sent += 1
+        return self.sent
+
+
+class Tape(array.array):
+    """Like some classes of libraries, it leaves a part of its state in C out when it is pickled."""
+
+    def __buffer__(self, flags: int) -> memoryview:
+        raise TypeError
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return Tape, ("i",)
+
+
+def rotate(servers: dict[str, int]) -> str:
+    first = next(iter(servers))
+    servers[first] = servers.pop(first)
+    return first
+
+
 class Hook(pydantic.BaseModel):
     url: pydantic.HttpUrl
 
@@ -191,6 +242,13 @@ CHANGING: dict[str, Callable[[], Reader]] = {
     "csv with names": lambda: using(csv.DictReader(["id", "1"]), list),
     "pop": lambda: using([1, 2], list.pop),
     "pop of a key": lambda: using({"id": 1}, lambda job: job.pop("id", None)),
+    "private cursor": lambda: Feed().take,
+    "private buffer": lambda: Feed().flush,
+    "private iterator": lambda: Feed().read,
+    "cached iterator": lambda: using(Feed(), lambda feed: list(feed.rows)),
+    "mark in a set": lambda: using(set(), lambda sent: ("a" in sent, sent.add("a"))),
+    "order of keys": lambda: using({"a": 1, "b": 1}, rotate),
+    "attribute of a list": lambda: Batch().number,
     "append": lambda: using([1], lambda lines: lines.append(2) or len(lines)),
     "item": lambda: using({"cents": [2500]}, lambda sale: sale.update(cents=[sale["cents"][0] // 10]) or sale["cents"]),
     "nonlocal": counter,
@@ -213,8 +271,6 @@ CHANGING: dict[str, Callable[[], Reader]] = {
 
 READING: dict[str, Callable[[], Reader]] = {
     "dataclass": lambda: using(Order(), lambda order: order.status),
-    "cached property": lambda: using(Order(), lambda order: order.total),
-    "private cache": lambda: Order().rate,
     "URL": lambda: using(Hook.model_validate({"url": "http://localhost/"}), lambda hook: hook.url.host),
     "5,000 rows": lambda: using([{"id": n} for n in range(5_000)], len),
     "table": lambda: using(table(), lambda sales: int(sales["cents"].sum())),
@@ -276,33 +332,39 @@ def test_a_change_stays_the_steps_own_while_the_handler_runs(house, kind) -> Non
     assert retry == (70, first)
 
 
-def test_a_value_that_hides_its_state_is_in_doubt(house) -> None:
+UNPROVEN: dict[str, Callable[[], Reader]] = {
+    "compressor": lambda: using(
+        zlib.compressobj(), lambda packer: packer.compress(b"1") + packer.flush(zlib.Z_SYNC_FLUSH)
+    ),
+    "cached list": lambda: using(Feed(), lambda feed: feed.pending.pop()),
+    "private mark": lambda: using(SimpleNamespace(_sent={}), lambda job: (len(job._sent), job._sent.update(a=1))),
+    "state that is not pickled": lambda: using(Tape("i", [1, 2]), Tape.pop),
+}
+
+
+@pytest.mark.parametrize("kind", UNPROVEN)
+def test_a_value_that_is_not_provably_unchanged_prefers_a_replay(house, kind) -> None:
     async def body(ctx: Context) -> None:
-        pack = using(zlib.compressobj(), lambda packer: packer.compress(b"1900") + packer.flush(zlib.Z_SYNC_FLUSH))
-        await asyncio.gather(ctx.run(failing_once(house, pack)), ctx.run(asyncio.sleep, 20))
+        await asyncio.gather(ctx.run(failing_once(house, UNPROVEN[kind]())), ctx.run(asyncio.sleep, 20))
 
     (_, first), retry = house.run(body)
     assert retry == (20, first)
 
 
-@pytest.mark.parametrize(("adder", "entries"), [("failed step", ["sent", "sent"]), ("neighbour", ["sent"])])
-def test_an_addition_to_a_shared_list_stays_with_a_warning(house, caplog, adder, entries) -> None:
-    """Both programs have the same list at the retry. A replay would mend the first, and lose the other's entry."""
-
+def test_what_the_handler_adds_to_a_value_is_not_provably_unchanged(house) -> None:
     async def body(ctx: Context) -> None:
-        log: list[str] = []
+        files: list[io.BytesIO] = []
 
-        async def neighbour() -> None:
-            if adder == "neighbour":
-                log.append("sent")
-            await asyncio.sleep(20)
+        async def send() -> None:
+            await asyncio.sleep(0.1)
+            await failing_once(house, lambda: files and files[0].read())()
 
-        send = failing_once(house, lambda: adder == "failed step" and log.append("sent"))
-        await asyncio.gather(ctx.run(send), ctx.run(neighbour))
-        house.note(log)
+        steps = ctx.run(send), ctx.run(asyncio.sleep, 20)
+        await ctx.run(asyncio.sleep, 0)
+        files.append(io.BytesIO(b"1900"))
+        await asyncio.gather(*steps)
 
-    assert house.run(body)[-1][1] == entries
-    assert "'log' may have changed" in caplog.text
+    assert [content for _, content in house.run(body)] == [b"1900"] * 2
 
 
 def test_a_function_inside_an_argument_is_read_too(house) -> None:
@@ -342,7 +404,7 @@ def test_a_saga_goes_on_in_time_when_another_branch_changes_its_order(house, cha
             await ctx.run(house.is_loaded.wait)
 
         async with saga(ctx), asyncio.timeout(30):
-            await asyncio.gather(ctx.run(failing_once(house, lambda: order.rate(), seconds=5)), pay())
+            await asyncio.gather(ctx.run(failing_once(house, lambda: int(bool(order)), seconds=5)), pay())
 
     assert (house.run(body), house.starts) == ([(0, 1), (6, 1)], 1)
 
@@ -404,7 +466,12 @@ def test_the_closure_of_a_step_that_began_alone_is_protected_during_a_cleanup(ho
     assert [content for _, content in house.run(body, cancel_at=2)] == [b"1900"] * 2
 
 
-@pytest.mark.parametrize("kind", cases(["huge", "huge frame", "compressor", "protobuf's map", "registered", "memo"]))
+@pytest.mark.parametrize(
+    "kind",
+    cases(
+        ["huge", "huge frame", "compressor", "protobuf's map", "registered", "memo", "private cache", "cached property"]
+    ),
+)
 def test_a_doubt_does_not_block_a_retry_for_ever(house, caplog, kind) -> None:
     async def body(ctx: Context) -> None:
         read = {
@@ -414,6 +481,8 @@ def test_a_doubt_does_not_block_a_retry_for_ever(house, caplog, kind) -> None:
             "protobuf's map": lambda: using(Struct().fields, len),
             "registered": lambda: using(REGISTRY["calls"], lambda calls: calls.update(count=calls["count"] + 1)),
             "memo": lambda: using({}, lambda memo: memo.setdefault("rate", 1)),
+            "private cache": lambda: using(Order(), Order.rate),
+            "cached property": lambda: using(Order(), lambda order: order.total),
         }[kind]()
         await asyncio.gather(ctx.run(failing_once(house, read)), ctx.run(house.is_loaded.wait))
 

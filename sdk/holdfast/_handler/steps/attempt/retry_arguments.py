@@ -27,6 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
+from itertools import islice
 from types import FunctionType, MethodType
 from typing import Any
 from weakref import WeakValueDictionary
@@ -46,13 +47,15 @@ from holdfast._handler.sameness.lasting import LastingValues
 from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._handler.sameness.streams import Stream
-from holdfast._handler.steps.attempt.tool_closures import ToolClosures
+from holdfast._handler.steps.attempt.tool_closures import ToolClosures, changed_in
+from holdfast._handler.steps.model.additions import CONTAINERS, CONTAINERS_PER_VALUE_MAX, Additions
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.watched import (
     CHANGED,
     DOUBTFUL,
     KEPT,
     UNCHANGED,
+    UNPROVEN,
     BoundValue,
     HandlerTurns,
     Use,
@@ -101,17 +104,29 @@ class RetryArguments:
             bound: list[tuple[str, BoundValue]] = []
             for name, value in bound_data(step.function, _functions_in(explicit), self._lasting):
                 if id(value) in known_bound:
-                    known_bound[id(value)].is_shared = True
+                    known_bound[id(value)].share()
                 else:
                     known_bound[id(value)] = self._read_bound(step, value)
                 bound.append((name, known_bound[id(value)]))
-            step.watch(Watched(explicit, uses, bound))
+            followed = [*dict.fromkeys(each for _, value in bound for each in value.followed)]
+            if not step.kind.is_async:
+                for each in followed:
+                    each.has_threads = True
+            step.watch(Watched(explicit, uses, bound, followed, _ways(step, uses, bound), []))
+
+    def count_references(self, steps: Iterable[Step]) -> None:
+        """Call this last, because fingerprints and snapshots refer to the data."""
+        for step in steps:
+            if step.watched is not None and step.watched.ways:
+                step.watched.count_references()
 
     def _read_bound(self, step: Step, value: object) -> BoundValue:
         if (earlier := self._large.get(id(value))) is not None:  # Whoever has changed it since is unknown.
             streams = [Stream(each.value, self._app) for each in earlier[1].streams]
             uses = self._use(step, [value])
-            return BoundValue((value,), earlier[1], streams, uses, has_had_turn=True, has_missed_turn=True)
+            return BoundValue(
+                (value,), earlier[1], streams, uses, _follow(uses), has_had_turn=True, has_missed_turn=True
+            )
         contents = Contents(value, self._app, self._lasting.near, max(self._bound_members_left, SMALL_MEMBERS_MAX))
         parts = [each.value for each in contents.streams]
         if contents.members <= SMALL_MEMBERS_MAX:
@@ -119,7 +134,8 @@ class RetryArguments:
         else:
             self._bound_members_left -= contents.members
             self._large = dict([*self._large.items(), (id(value), (value, contents))][-LARGE_VALUES_KEPT:])
-        bound = BoundValue((value,), contents, contents.streams, self._use(step, [value, *parts]))
+        uses = self._use(step, [value, *parts])
+        bound = BoundValue((value,), contents, contents.streams, uses, _follow(uses))
         self.handler_turns = self.handler_turns or HandlerTurns()
         self.handler_turns.add(bound)
         return bound
@@ -127,8 +143,11 @@ class RetryArguments:
     def _use(self, step: Step, values: Iterable[object]) -> dict[int, Use]:
         uses: dict[int, Use] = {}
         for value in values:
-            use = uses[id(value)] = self._uses.setdefault(id(value), Use((value,), step.completion_id))
-            use.is_shared = use.is_shared or use.first_step != step.completion_id
+            if (use := self._uses.get(id(value))) is None:
+                use = self._uses[id(value)] = Use((value,), step.completion_id)
+            elif use.first_step != step.completion_id:
+                use.is_shared = True
+            uses[id(value)] = use
         return uses
 
     def take_snapshots(self, steps: list[Step]) -> None:
@@ -160,7 +179,7 @@ class RetryArguments:
 
     def may_need_replay(self, step: Step) -> bool:
         if is_retried_in_place(step.function):
-            return self._verdict_on_agent(step)[0] > KEPT
+            return self._verdict_on_agent(step)[0] not in (UNCHANGED, KEPT)
         arguments = (*step.args, *step.kwargs.values())
         return holds_mutable_data(step.function, arguments, self._app, self._lasting.around_handler)
 
@@ -181,23 +200,42 @@ class RetryArguments:
         if step.policy.at_most_once:  # It is retried only if its function was not called.
             return UNCHANGED, ""
         if step.watched is None:
-            return (DOUBTFUL, name) if (name := self._unread_data(step)) else (UNCHANGED, "")
+            return (UNPROVEN, name) if (name := self._unread_data(step)) else (UNCHANGED, "")
         for argument in step.watched.explicit:
             if may_have_changed(argument, self._app) and not self._lasting.includes(argument.value):
                 return CHANGED, name_of(argument, step.function)
-        found = [(self._verdict_on(value), name) for name, value in step.watched.bound]
+        found = [(self._verdict_on(value, step), name) for name, value in step.watched.bound]
         return max((each for each in found if each[0] is not UNCHANGED), default=(UNCHANGED, ""))
 
-    def _verdict_on(self, bound: BoundValue) -> Verdict:
+    def _verdict_on(self, bound: BoundValue, step: Step) -> Verdict:
         if self._lasting.includes(bound.value):
             return UNCHANGED
         worst = UNCHANGED
-        for part, verdict in bound.verdicts():
+        for part, verdict in bound.verdicts(step.completion_id):
             if verdict > worst and id(part) not in self._lasting.known:
                 worst = DOUBTFUL if verdict is CHANGED and self._lasting.may_hold(part) else verdict
-        if worst < DOUBTFUL and not all(map(self._lasting.may_hold, bound.contents.unknown())):
-            return DOUBTFUL
+        if worst is UNCHANGED and not all(map(self._lasting.may_hold, bound.contents.unknown())):
+            return UNPROVEN
         return worst
+
+    def name_of_data(self, step: Step) -> str:
+        """Return the name of the first argument or variable with mutable data in a step that is watched."""
+        assert step.watched is not None, "it has such data"
+        names = [name_of(each, step.function) for each in step.watched.explicit] + [
+            name for name, _ in step.watched.bound
+        ]
+        named = zip(names, step.watched.values, strict=True)
+        return next((name for name, value in named if self.is_renewable(value)), "closure")
+
+    def is_renewable(self, value: object) -> bool:
+        """Return whether this is mutable data, which a replay would build again."""
+        return holds_mutable_data(None, [value], self._app) and not self._lasting.may_hold(value)
+
+    def take_back_additions(self, step: Step) -> None:
+        """Call this before a retry runs on changed data. No retry is meant to find the lists of a module restored."""
+        for additions in () if step.watched is None else step.watched.followed:
+            if additions.has_entries_of(step.completion_id) and self.is_renewable(additions.part):
+                additions.take_back(step.completion_id)
 
     def _unread_data(self, step: Step) -> str:
         """Return the name of mutable data in a step that began alone, or else ""."""
@@ -210,11 +248,38 @@ class RetryArguments:
         return ""
 
     def _verdict_on_agent(self, step: Step) -> tuple[Verdict, str]:
-        notes = step.notes
-        for name, streams in (notes.streams or {}).items() if notes is not None else ():
-            if any(each.is_used_up and not self._lasting.includes(each.value) for each in streams):
+        doubts: list[object] = []
+        doubted = "closure"
+        for name, contents in (step.notes.uncopied or {}).items() if step.notes is not None else ():
+            if any(each.is_used_up and not self._lasting.includes(each.value) for each in contents.streams):
                 return CHANGED, name
-        return self.tools.verdict(step), "closure"
+            if found := [each for each in changed_in(contents) if not self._lasting.may_hold(each)]:
+                if any(
+                    each.change and not (each.is_of_client or self._lasting.may_hold(each.value))
+                    for each in contents.parts
+                ):
+                    return CHANGED, name
+                doubts, doubted = doubts + found, name
+        return self.tools.verdict(step, doubts), doubted
+
+
+def _follow(uses: dict[int, Use]) -> list[Additions]:
+    containers = (use for use in uses.values() if type(use.reference[0]) in CONTAINERS)
+    followed: list[Additions] = []
+    for use in islice(containers, CONTAINERS_PER_VALUE_MAX):
+        use.additions = use.additions or Additions(use.reference[0])
+        followed.append(use.additions)
+    return followed
+
+
+def _ways(step: Step, uses: dict[int, Use], bound: list[tuple[str, BoundValue]]) -> list[tuple[tuple[object], Use]]:
+    """A function that the step defines refers to the cells of its variables, and not to their values."""
+    own = {name: value for name, value in bound if not value.is_shared}
+    ways = [(use.reference, use) for each in (uses, *(value.uses for value in own.values())) for use in each.values()]
+    if own and type(function := step.function) is FunctionType:
+        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        ways += (((cell,), own[name].uses[id(own[name].value)]) for name, cell in cells if name in own)
+    return ways
 
 
 def _functions_in(arguments: Iterable[Argument]) -> list[object]:

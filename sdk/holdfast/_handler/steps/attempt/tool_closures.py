@@ -1,4 +1,5 @@
 """Decides what becomes of the change that an agent's failed tool has made in its closure, which no working copy covers.
+Graph nodes, guardrails and output functions count as tools here.
 
 A replay builds the closure anew, but without what the other tools have collected in theirs. So::
 
@@ -43,7 +44,10 @@ class ToolClosures:
     @contextmanager
     def watching(self, step: int, function: object, on_collected: Callable[[], None]) -> Generator[None]:
         """Wrap one execution of a tool. ``on_collected`` is called if it succeeds with a changed closure."""
-        if type(function) is FunctionType and _FIRST_ATTEMPTS.setdefault(function, self._token) is not self._token:
+        is_lasting = (
+            type(function) is FunctionType and _FIRST_ATTEMPTS.setdefault(function, self._token) is not self._token
+        )
+        if is_lasting or step in self._running:
             yield
             return
         if step not in self._before:
@@ -53,26 +57,33 @@ class ToolClosures:
             yield
         finally:
             self._running.discard(step)
-        if (contents := self._before.pop(step, None)) is not None and (changed := _changed_in(contents)):
+        if (contents := self._before.pop(step, None)) is not None and (changed := changed_in(contents)):
             self._collected.update((id(each), each) for each in changed)
             on_collected()
 
-    def verdict(self, step: Step) -> Verdict:
-        if (contents := self._before.get(step.completion_id)) is None:
-            return UNCHANGED
-        if any(each.is_used_up and not self._lasting.includes(each.value) for each in contents.streams):
-            return CHANGED
-        if not self._would_renew(_changed_in(contents)):
+    def read_uncopied(self, value: object) -> Contents | None:
+        """Return what a working copy shares with this value, or None if that is nothing."""
+        contents = Contents(value, self._lasting.app, self._lasting.near, SMALL_MEMBERS_MAX)
+        contents.keep_only_opaque()
+        return contents if contents.parts or contents.streams or contents.unknown() else None
+
+    def verdict(self, step: Step, doubts: list[object]) -> Verdict:
+        """``doubts`` are values outside of its closure that it may have changed."""
+        if (contents := self._before.get(step.completion_id)) is not None:
+            if any(each.is_used_up and not self._lasting.includes(each.value) for each in contents.streams):
+                return CHANGED
+            doubts = doubts + changed_in(contents)
+        if not self._would_renew(doubts):
             return UNCHANGED
         running = [self._before[number] for number in self._running if number in self._before]
-        collected = [*self._collected.values(), *(part for each in running for part in _changed_in(each))]
+        collected = [*self._collected.values(), *(part for each in running for part in changed_in(each))]
         return KEPT if step.failures > REPLAYS_MAX or self._would_renew(collected) else DOUBTFUL
 
     def _would_renew(self, parts: list[object]) -> bool:
         return not all(map(self._lasting.may_hold, parts))
 
 
-def _changed_in(contents: Contents) -> list[object]:
+def changed_in(contents: Contents) -> list[object]:
     """Return what has changed, and what can't be compared."""
     contents.compare(with_opaque=True)
     changed = [part.value for part in contents.parts if part.change is not None]

@@ -1,18 +1,18 @@
 """What is known about a step's data as the handler passed it, and what a change in a *bound value* means for a retry.
 
-Bound values are those in closures and defaults. The handler and parallel steps often change them for good reasons, and
-a replay would lose what those steps have collected there. So a retry waits without a limit only for a change that the
-failed step must have made::
+Bound values are those in closures and defaults. A retry runs in place at once only if they are provably UNCHANGED, or
+if a replay would lose what other steps have collected. Otherwise it waits for the replay. Other steps may be waiting
+for the retry, so that wait has a limit unless the failed step must have made the change::
 
     change                               only this step holds the part    a parallel step holds it too
     a file or an iterator was used up    CHANGED                          CHANGED
     OVERWRITTEN                          CHANGED                          DOUBTFUL
-    APPENDED, or a file was written      CHANGED                          KEPT
-    FILLED                               DOUBTFUL                         KEPT
+    APPENDED, or a file was written      CHANGED                          KEPT, or UNPROVEN if no other step has added
+    FILLED                               UNPROVEN                         likewise
+    none, but not all can be read        UNPROVEN                         UNPROVEN
 
 A replay repeats the handler's own changes, so those don't count: `HandlerTurns` compares the values whenever the
-handler runs. A change that may be the handler's, or is below a private attribute, is at most DOUBTFUL. So is a value
-that is too large to read or hides its state, and an iterator that hides its position.
+handler runs. A change that may be the handler's is at most DOUBTFUL.
 """
 
 from __future__ import annotations
@@ -20,12 +20,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
+from sys import getrefcount
 from typing import NamedTuple
 from weakref import ref
 
 from holdfast._handler.sameness.contents import Change, Contents
 from holdfast._handler.sameness.fingerprint import Argument
 from holdfast._handler.sameness.streams import Stream
+from holdfast._handler.steps.model.additions import Additions
 
 OBSERVED_MEMBERS_MAX = 2_048
 """Most members that are compared around each turn of a handler, in about 0.3 ms. A fan-out has a turn for each step."""
@@ -33,15 +35,23 @@ _MEMBERS_PER_VALUE = 32
 
 
 class Verdict(IntEnum):
+    """Of the verdicts on a step's parts, the highest counts."""
+
     UNCHANGED = auto()
+    UNPROVEN = auto()
+    """Nothing shows that the retry would get wrong data. It waits for a replay, but only for a limited time."""
     KEPT = auto()
     """A replay may lose what other steps have collected. So the retry runs at once, with a warning."""
     DOUBTFUL = auto()
-    """The retry waits for a replay, but only for a limited time."""
+    """Data is gone, perhaps through another step or the handler. The retry waits for a limited time."""
     CHANGED = auto()
 
+    @property
+    def is_doubt(self) -> bool:
+        return self in (UNPROVEN, DOUBTFUL)
 
-UNCHANGED, KEPT, DOUBTFUL, CHANGED = Verdict
+
+UNCHANGED, UNPROVEN, KEPT, DOUBTFUL, CHANGED = Verdict
 
 
 @dataclass(eq=False)
@@ -51,6 +61,7 @@ class Use:
     reference: tuple[object]  # This keeps the value's id from being used again.
     first_step: int  # a completion id
     is_shared: bool = False  # Several steps have held it at the same time.
+    additions: Additions | None = None  # if it is among the outermost containers of a bound value
 
 
 @dataclass(eq=False)
@@ -61,6 +72,7 @@ class BoundValue:
     contents: Contents
     streams: Sequence[Stream]
     uses: Mapping[int, Use]  # by the ids of the value, of its streams, and of its parts unless it is large
+    followed: Sequence[Additions]  # those of its `uses`
     is_shared: bool = False  # Several steps have begun with it.
     has_had_turn: bool = False  # The handler has run since it was read.
     has_missed_turn: bool = False  # It was not compared around such a turn.
@@ -69,26 +81,35 @@ class BoundValue:
     def value(self) -> object:
         return self.reference[0]
 
-    def verdicts(self) -> Iterator[tuple[object, Verdict]]:
-        """Yield the parts and streams that may have changed, each with its verdict."""
+    def share(self) -> None:
+        if not self.is_shared:
+            self.is_shared = True
+            for use in self.uses.values():
+                use.is_shared = True
+
+    def verdicts(self, failed: int) -> Iterator[tuple[object, Verdict]]:
+        """Yield the parts and streams that may have changed, each with its verdict for the step with this id."""
         for stream in self.streams:
             if stream.is_used_up:
                 yield stream.value, CHANGED
             elif stream.has_moved:
-                yield stream.value, self._verdict(stream.value, Change.APPENDED, is_certain=not self.has_had_turn)
+                yield stream.value, self._verdict(failed, stream.value, Change.APPENDED, not self.has_had_turn)
             elif stream.hides_use:
-                yield stream.value, DOUBTFUL
+                yield stream.value, UNPROVEN
         self.contents.compare(with_opaque=True)
         for part in self.contents.parts:
             if part.change is not None:
                 may_be_handlers = self.has_had_turn if part.is_opaque else self.has_missed_turn
-                is_certain = not (may_be_handlers or part.is_private)
-                yield part.value, self._verdict(part.value, part.change, is_certain=is_certain)
+                is_certain = not (may_be_handlers or part.is_of_client)
+                yield part.value, self._verdict(failed, part.value, part.change, is_certain)
 
-    def _verdict(self, part: object, change: Change, *, is_certain: bool) -> Verdict:
-        if self.is_shared or self.uses.get(id(part), self.uses[id(self.value)]).is_shared:
-            return DOUBTFUL if change is Change.OVERWRITTEN else KEPT
-        return CHANGED if is_certain and change is not Change.FILLED else DOUBTFUL
+    def _verdict(self, failed: int, part: object, change: Change, is_certain: bool) -> Verdict:
+        use = self.uses.get(id(part))
+        if not (use or self.uses[id(self.value)]).is_shared:
+            return UNPROVEN if change is Change.FILLED else CHANGED if is_certain else DOUBTFUL
+        if change is Change.OVERWRITTEN:
+            return DOUBTFUL
+        return KEPT if use is None or use.additions is None or use.additions.has_others_than(failed) else UNPROVEN
 
 
 class HandlerTurns:
@@ -131,10 +152,30 @@ class Watched(NamedTuple):
     explicit: Sequence[Argument]
     uses: Mapping[int, Use]  # by the ids of those arguments
     bound: Sequence[tuple[str, BoundValue]]  # with the names of their variables or parameters
+    followed: Sequence[Additions]  # those of the bound values, each once
+    ways: Sequence[tuple[tuple[object], Use]]  # the parts and cells through which a thread could change unshared data
+    counts: list[int]  # of the references to those; see `leftover_work`
+
+    @property
+    def values(self) -> list[object]:
+        return [each.value for each in self.explicit] + [each.value for _, each in self.bound]
+
+    def count_references(self) -> None:
+        """Call this just before the step starts."""
+        self.counts[:] = self._count()
+
+    def _count(self) -> list[int]:
+        return [getrefcount(each[0]) for each, _ in self.ways]
+
+    def with_new_referrers(self) -> list[object]:
+        """Return the unshared parts to which more objects refer than at `count_references`."""
+        compared = zip(self.ways, self.counts, self._count(), strict=True)
+        return [use.reference[0] for (_, use), before, now in compared if now > before and not use.is_shared]
 
     @property
     def references(self) -> object:
         """The objects through which it refers to the values. Keeping them prolongs no `Use`."""
         bound = [each for _, each in self.bound]
         uses = [use.reference for uses in (self.uses, *(each.uses for each in bound)) for use in uses.values()]
-        return self.explicit, uses, [(each.reference, each.contents, each.streams) for each in bound]
+        values = [(each.reference, each.contents, each.streams) for each in bound]
+        return self.explicit, uses, values, self.followed, [each for each, _ in self.ways]

@@ -31,6 +31,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, when_all_ended
 from holdfast._handler.diagnostics.job_errors import report_late_finish
+from holdfast._handler.steps.model.additions import in_turns
 from holdfast._handler.steps.model.bad_arguments import explain_bad_arguments
 from holdfast._handler.steps.model.interruption import STEP_CHILDREN
 from holdfast._handler.steps.model.references import STEP_DRAWS
@@ -274,6 +275,8 @@ class Execution:
             awaitable = step.function(*step.args, **kwargs)
         except TypeError as error:
             raise explain_bad_arguments(step, kwargs, error)  # noqa: B904 - the cause is set
+        if step.watched is not None and step.watched.followed:
+            awaitable = in_turns(awaitable, step.completion_id, step.watched.followed)
         try:
             value = await awaitable
         except (SystemExit, KeyboardInterrupt) as error:

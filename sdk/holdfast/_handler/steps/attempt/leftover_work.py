@@ -1,0 +1,53 @@
+"""Finds out whether a failed execution has left work behind, which may change the step's data during its retry.
+
+A task shows by its context whose it is. A thread that the application has started does not, but it must refer to the
+data. So the references are counted, as in `snapshot`, to the parts that no other step holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+
+from holdfast._handler.attempt.invocation import CURRENT
+from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast_proto.system.asyncio_internals import context_of
+
+SEARCHED_TASKS_MAX = 1_000_000
+"""Limit on all searches of one attempt, about half a second. A wide fan-out may have a search for each of its steps."""
+
+
+class LeftoverWork:
+    """That of one attempt's failed steps."""
+
+    def __init__(self, executor: StepExecutor) -> None:
+        self._executor = executor
+        self._tasks_left = SEARCHED_TASKS_MAX
+        self._unsearched: set[int] = set()  # the completion ids of the steps that may still have tasks
+
+    def note_failure(self, step: Step) -> None:
+        self._unsearched.add(step.completion_id)
+
+    def may_change_data_of(self, step: Step, is_renewable: Callable[[object], bool]) -> bool:
+        """``is_renewable`` says whether a replay would protect a value. Call this after the step's error is freed."""
+        if (watched := step.watched) is None:
+            return False
+        if self._executor.abandoned.has_any(step.invocation.id, (step.completion_id,)) or self._may_have_tasks(step):
+            return any(map(is_renewable, watched.values))
+        return _has_foreign_threads() and any(map(is_renewable, watched.with_new_referrers()))
+
+    def _may_have_tasks(self, step: Step) -> bool:
+        """One search serves all steps that have failed before it."""
+        if step.completion_id in self._unsearched and self._tasks_left > 0:
+            tasks = asyncio.all_tasks(self._executor.loop)
+            self._tasks_left -= len(tasks)
+            owners = (each[CURRENT] for each in map(context_of, tasks) if each is not None and CURRENT in each)
+            self._unsearched &= {number for invocation, _, number in owners if invocation is step.invocation}
+        return step.completion_id in self._unsearched
+
+
+def _has_foreign_threads() -> bool:
+    own = (threading.main_thread(), threading.current_thread())
+    return any(each not in own and not each.name.startswith("holdfast") for each in threading.enumerate())

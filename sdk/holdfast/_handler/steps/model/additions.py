@@ -1,0 +1,88 @@
+"""Tells who has added entries to a list, a dict or a set that parallel steps hold.
+
+A replay would lose the entries of the steps that have succeeded, and a retry in place would repeat those of the failed
+one. So the lengths are compared around each turn of an ``async def`` step. A thread has no turns. Its entries count as
+the failed step's, unless the container behaves like one in which steps collect their results.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Generator, Sequence
+from types import coroutine
+from typing import Any
+
+CONTAINERS = frozenset((list, dict, set, deque, defaultdict))
+"""The length of a subclass may be computed by the application's code."""
+CONTAINERS_PER_VALUE_MAX = 16
+"""How many of a value's outermost containers are followed. Each costs a step about 0.05 µs for every turn."""
+
+
+class Additions:
+    """Those to one container, since the first of the steps that hold it began. The keys are completion ids."""
+
+    __slots__ = ("_at_failure", "_entries", "_explained", "_first_length", "_may_hold_results", "has_threads", "part")
+
+    def __init__(self, part: Any) -> None:
+        self.part = part
+        self._first_length = self._explained = len(part)  # The latter grows with the entries of the turns.
+        self._may_hold_results = not part
+        self._entries: dict[int, list[Any]] = {}  # Of other containers than lists, only their number is known.
+        self._at_failure: dict[int, int] = {}  # the length, if all entries until then may be the failed step's
+        self.has_threads = False
+        """Whether a ``def`` step holds it, whose entries may arrive during another step's turn."""
+
+    def note_turn(self, step: int, length_before: int) -> None:
+        added = self.part[length_before:] if type(self.part) is list else [None] * (len(self.part) - length_before)
+        self._entries.setdefault(step, []).extend(added)
+        self._explained += len(added)
+
+    def note_end(self) -> None:
+        """Call this when a step gets its result."""
+        self._may_hold_results |= len(self.part) > self._first_length
+
+    def note_failure(self, step: int) -> None:
+        if not self._may_hold_results:
+            self._at_failure[step] = len(self.part)
+
+    def has_entries_of(self, step: int) -> bool:
+        return step in self._entries
+
+    def has_others_than(self, failed: int) -> bool:
+        """Return whether a replay may lose entries that the retry of this step would not add again."""
+        if own := self._entries.get(failed):
+            return len(self.part) > self._first_length + len(own)
+        return self._explained > self._first_length or len(self.part) > self._at_failure.get(failed, -1)
+
+    def take_back(self, failed: int) -> None:
+        """Remove what a step has appended to a list, if it is known who has added each entry."""
+        if type(self.part) is not list or self.has_threads or len(self.part) != self._explained:
+            return
+        rows: Any = self.part
+        for entry in self._entries.pop(failed, ()):
+            if (index := next((n for n in reversed(range(len(rows))) if rows[n] is entry), None)) is not None:
+                del rows[index]
+                self._explained -= 1
+
+
+@coroutine
+def in_turns(work: Awaitable[Any], step: int, followed: Sequence[Additions]) -> Generator[Any, Any, Any]:
+    """Await a step's coroutine, and note what it adds between any two of its waits."""
+    turns, parts = work.__await__(), [each.part for each in followed]
+    error: BaseException | None = None
+    while True:
+        before = [*map(len, parts)]
+        try:
+            awaited = turns.send(None) if error is None else turns.throw(error)
+        except StopIteration as end:
+            return end.value
+        finally:
+            error = None
+            if before != [*map(len, parts)]:
+                for additions, length in zip(followed, before, strict=True):
+                    if len(additions.part) > length:
+                        additions.note_turn(step, length)
+        try:
+            yield awaited
+        except BaseException as thrown:  # noqa: BLE001 - it is passed on
+            error = thrown

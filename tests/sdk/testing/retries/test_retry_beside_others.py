@@ -1,0 +1,327 @@
+"""What a retry finds in data that parallel steps hold too, or that work of its failed execution still refers to."""
+
+import asyncio
+import threading
+import zlib
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from holdfast import Context, RetryPolicy, Service, step_attempt
+from holdfast._handler.steps.attempt import leftover_work
+from holdfast._handler.steps.attempt.retries import Retries
+from holdfast._handler.steps.model.additions import Additions
+from holdfast.testing import Engine
+from tests.sdk.testing.retries.warehouse import Warehouse
+
+AUDIT = {"lines": list[str]()}
+WAIT_SECONDS = 30
+
+
+@pytest.fixture
+def house(tmp_path: Path) -> Warehouse:
+    return Warehouse(tmp_path)
+
+
+def fail_once() -> None:
+    if step_attempt() == 1:
+        raise ConnectionError
+
+
+# ---------------------------------------------------------------- shared containers, on virtual time
+
+
+@pytest.mark.parametrize("kind", [list, dict, set])
+def test_an_entry_that_only_the_failed_step_has_added_is_not_added_twice(house, caplog, kind) -> None:
+    async def body(ctx: Context) -> None:
+        lines: Any = kind()
+
+        async def send() -> None:
+            house.note(len(lines))
+            lines.append("fee") if kind is list else lines.update({"fee": 1})
+            fail_once()
+
+        async def mail() -> int:
+            return await asyncio.sleep(20, len(lines))
+
+        await asyncio.gather(ctx.run(send), ctx.run(mail))
+
+    assert house.run(body) == [(0, 0), (20, 0)]
+    assert "may have changed" not in caplog.text
+
+
+@pytest.mark.parametrize("first", [[], ["header"]])
+@pytest.mark.parametrize("adds_first", [False, True])
+def test_each_step_of_a_fan_out_collects_its_result_once(house, first, adds_first) -> None:
+    async def body(ctx: Context) -> None:
+        results = first.copy()
+
+        async def fetch(name: str, seconds: int) -> None:
+            results.extend([name] * adds_first)
+            await asyncio.sleep(seconds)
+            if name == "b":
+                fail_once()
+            results.extend([name] * (not adds_first))
+
+        await asyncio.gather(*(ctx.run(fetch, *each) for each in [("a", 1), ("b", 2), ("c", 20)]))
+        house.ledger += sorted(results)
+
+    assert (house.run(body), house.starts) == (["a", "b", "c", *first], 1)
+
+
+def test_a_neighbours_entry_stays_although_that_step_is_still_running(house) -> None:
+    async def body(ctx: Context) -> None:
+        rows = ["header"]
+
+        async def collect() -> None:
+            rows.append("a")
+            await asyncio.sleep(20)
+
+        async def send() -> None:
+            await asyncio.sleep(1, len(rows))
+            fail_once()
+
+        await asyncio.gather(ctx.run(collect), ctx.run(send))
+        house.ledger += rows
+
+    assert house.run(body) == ["header", "a"]
+
+
+@pytest.mark.parametrize("seconds", [0, 20], ids=["before the retry is due", "while it waits"])
+def test_a_doubt_loses_nothing_that_a_neighbour_collects(house, seconds) -> None:
+    async def body(ctx: Context) -> None:
+        results, packer = list[str](), zlib.compressobj()
+
+        async def send() -> None:
+            results.append("sent" if packer else "")
+            fail_once()
+
+        async def collect() -> None:
+            await asyncio.sleep(seconds)
+            results.append("collected")
+            await asyncio.sleep(5)
+
+        await asyncio.gather(ctx.run(send), ctx.run(collect))
+        house.ledger += results
+
+    assert house.run(body) == ["collected", "sent"]
+
+
+def test_an_entry_is_taken_back_if_a_neighbour_waits_for_the_retry(house) -> None:
+    async def body(ctx: Context) -> None:
+        lines = ["tea"]
+
+        async def send() -> None:
+            lines.append("fee")
+            house.note(lines.copy())
+            fail_once()
+            house.is_loaded.set()
+
+        async def mail() -> int:
+            await house.is_loaded.wait()
+            return len(lines)
+
+        await asyncio.gather(ctx.run(send), ctx.run(mail))
+
+    assert house.run(body, seconds=100) == [(0, ["tea", "fee"]), (61, ["tea", "fee"])]
+
+
+def test_nothing_is_taken_from_a_list_that_outlives_the_handler(house, monkeypatch) -> None:
+    monkeypatch.setitem(AUDIT, "lines", [])
+
+    async def body(ctx: Context) -> None:
+        lines, results = AUDIT["lines"], list[str]()
+
+        async def send(name: str) -> None:
+            lines.append(name)
+            results.append(name)
+            await asyncio.sleep(20) if name == "slow" else fail_once()
+
+        await asyncio.gather(ctx.run(send, "slow"), ctx.run(send, "failing"))
+
+    house.run(body)
+    assert AUDIT["lines"] == ["slow", "failing", "failing"]
+
+
+@pytest.mark.parametrize("doubt", ["a def step holds it", "it has grown outside of the turns"])
+def test_nothing_is_taken_back_that_may_be_a_threads(doubt) -> None:
+    additions = Additions(rows := list[str]())
+    rows.append("a")
+    additions.note_turn(1, 0)
+    if doubt == "a def step holds it":
+        additions.has_threads = True
+    else:
+        rows.append("b")
+    additions.take_back(1)
+    assert rows[0] == "a"
+
+
+# ---------------------------------------------------------------- leftover tasks, on virtual time
+
+
+@pytest.mark.parametrize("holder", ["closure", "argument", "shared closure"])
+def test_a_leftover_task_does_not_change_the_data_of_a_retry(house, holder) -> None:
+    async def drain(rows: list[int]) -> None:
+        await asyncio.sleep(2)
+        house.note(rows.pop())
+
+    async def connect() -> None:
+        fail_once()
+
+    async def send(rows: list[int]) -> None:
+        await asyncio.gather(drain(rows), connect())
+
+    async def body(ctx: Context) -> None:
+        rows = [1, 2]
+
+        async def mail() -> int:
+            return await asyncio.sleep(20, len(rows))
+
+        sent = ctx.run(send, rows) if holder == "argument" else ctx.run(partial_of(send, rows))
+        await asyncio.gather(sent, ctx.run(mail) if holder == "shared closure" else ctx.run(asyncio.sleep, 20))
+
+    assert house.run(body) == [(2, 2), (22, 2)]
+
+
+def partial_of(function: Callable[[Any], Awaitable[None]], value: Any) -> Callable[[], Awaitable[None]]:
+    async def call() -> None:
+        await function(value)
+
+    return call
+
+
+def test_a_leftover_task_delays_no_retry_that_holds_no_data(house) -> None:
+    async def send(_: Warehouse) -> None:
+        house.note("sent")
+        if step_attempt() == 1:
+            await asyncio.gather(asyncio.sleep(10), house.load([1]))
+
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(send, house), ctx.run(asyncio.sleep, 20))
+
+    assert house.run(body)[-1] == (1, "sent")
+
+
+def test_steps_that_fail_together_share_one_search_for_tasks(house, monkeypatch) -> None:
+    monkeypatch.setattr(leftover_work, "SEARCHED_TASKS_MAX", 1)
+
+    async def send(rows: list[int]) -> None:
+        fail_once()
+        house.note(len(rows))
+
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(*(ctx.run(send, [n]) for n in range(5)), ctx.run(asyncio.sleep, 20))
+
+    assert house.run(body) == [(1, 1)] * 5
+
+
+# ---------------------------------------------------------------- threads
+
+
+@pytest.fixture
+def is_due(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """It is set once the SDK has decided about a retry. The engine's clock stands while steps run, so this times it."""
+    event, schedule = threading.Event(), Retries.schedule
+
+    def release(retries: Retries, number: int) -> None:
+        retries.release(number)
+        event.set()
+
+    def schedule_at_once(retries: Retries, step: Any, error: BaseException) -> None:
+        schedule(retries, step, error)
+        asyncio.get_running_loop().call_later(0.01, release, retries, step.completion_id)
+
+    monkeypatch.setattr(Retries, "schedule", schedule_at_once)
+    return event
+
+
+async def call(body: Callable[[Context], Awaitable[Any]]) -> Any:
+    jobs = Service("jobs")
+
+    @jobs.handler(retry=RetryPolicy(initial_interval=0.01))
+    async def job(ctx: Context) -> Any:
+        return await body(ctx)
+
+    async with Engine([jobs], replay="never") as engine:
+        return await engine.call(job)
+
+
+@pytest.mark.parametrize("way", ["variable", "argument", "awaited"])
+async def test_a_leftover_thread_does_not_change_the_data_of_a_retry(is_due, way) -> None:
+    is_drained = threading.Event()
+
+    def drain(get_rows: Callable[[], list[int]]) -> None:
+        is_due.wait(WAIT_SECONDS)
+        get_rows().clear()
+        is_drained.set()
+
+    async def body(ctx: Context) -> int:
+        rows = [1, 2]
+
+        async def send() -> int:
+            if step_attempt() > 1:
+                await asyncio.to_thread(is_drained.wait, WAIT_SECONDS)
+                return len(rows)
+            if way == "awaited":
+                has_begun = threading.Event()
+                waiting = asyncio.ensure_future(asyncio.to_thread(lambda: (has_begun.set(), drain(lambda: rows))))
+                await asyncio.to_thread(has_begun.wait, WAIT_SECONDS)
+                waiting.cancel()
+            else:
+                pool.submit(drain, (lambda: rows) if way == "variable" else (lambda rows=rows: rows))
+            raise ConnectionError
+
+        def mail() -> bool:
+            return is_drained.wait(WAIT_SECONDS)
+
+        neighbour = ctx.run(lambda: bool(rows) | mail()) if way == "awaited" else ctx.run(mail)
+        return (await asyncio.gather(ctx.run(send), neighbour))[0]
+
+    with ThreadPoolExecutor() as pool:
+        assert await call(body) == 2
+
+
+async def test_a_def_step_does_not_add_to_a_shared_order_twice(is_due) -> None:
+    async def body(ctx: Context) -> list[str]:
+        order = {"lines": ["tea"]}
+
+        def send() -> list[str]:
+            order["lines"].append("fee")
+            fail_once()
+            return order["lines"]
+
+        return (await asyncio.gather(ctx.run(send), ctx.run(lambda: is_due.wait(WAIT_SECONDS) and len(order))))[0]
+
+    assert await call(body) == ["tea", "fee"]
+
+
+@pytest.mark.parametrize("evidence", ["began empty", "grew before a success", "grew after the failure"])
+async def test_def_steps_keep_what_they_have_collected(is_due, evidence) -> None:
+    has_added = threading.Event()
+
+    async def body(ctx: Context) -> list[str]:
+        results = [] if evidence == "began empty" else ["header"]
+
+        def collect() -> None:
+            results.append("a")
+            if evidence != "grew before a success":
+                has_added.set()
+                is_due.wait(WAIT_SECONDS)
+            if evidence == "grew after the failure":
+                results.append("a")
+
+        def send() -> None:
+            has_added.wait(WAIT_SECONDS)
+            fail_once()
+            results.append("b")
+
+        collected, *others = ctx.run(collect), ctx.run(send), ctx.run(is_due.wait, WAIT_SECONDS)
+        await collected
+        has_added.set()
+        await asyncio.gather(*others)
+        return results
+
+    assert {"a", "b"} <= set(await call(body))

@@ -316,35 +316,38 @@ class Step(Protocol):
     pandas' tables of up to a few thousand values are always compared. Of larger ones, each run of the handler compares
     about 500,000 values or 30 MB of arrays in all. An argument counts again for each step that begins at another time.
 
-    A closure's variables and a function's defaults hold up a retry in the same way if the step has changed them. That
-    includes a file whose position has moved, even if the step would rewind it, an iterator that has advanced, and a new
-    value of a ``nonlocal`` variable. An object that keeps its state in C, such as a protobuf message, a Polars table or
-    a random generator, is compared by what it would pickle. The handler's own changes don't count.
+    A closure's variables and a function's defaults hold up a retry in the same way if the step has changed them, also
+    in private attributes. That includes a file whose position has moved, even if the step would rewind it, an iterator
+    that has advanced, and a new value of a ``nonlocal`` variable. An object that keeps its state in C, such as a
+    protobuf message, a Polars table or a random generator, is compared by what it would pickle. The handler's own
+    changes don't count.
 
-    In doubt, the retry waits up to a minute for the parallel steps. It then runs with the value as it is, and the app
-    logs a warning. A closure or a default is in doubt if:
+    Data that is not provably unchanged is in doubt. The retry then waits for the replay too, but for a minute at most,
+    since the parallel steps may be waiting for it. After that it runs with the data as it is, and the app logs a
+    warning. Data is in doubt if:
 
-    * it has only gained a key, an attribute or a member of a set, or has changed below a private attribute;
+    * it has only gained a key or an attribute, as a cache does;
     * a parallel step holds the changed object too, or a module's variable refers to it;
     * it is a changed table, array, large value or object in C, and the handler has run meanwhile;
-    * it is too large to compare, or hides its state, like a database cursor or a compressor. If such an object never
-      changes, create it at module level or make it a resource.
+    * it is too large to compare, or may hide its state, like a database cursor or a compressor. If such an object never
+      changes, create it at module level or make it a resource;
+    * the handler has added mutable data to it since the step began;
+    * the failed execution has left a task or a thread running;
+    * the step began alone, and fails beside the steps of a cancellation's cleanup.
 
-    The same limit applies to all data of a step that began alone, and fails beside the steps of a cancellation's
-    cleanup.
+    A replay would lose the entries that other steps have added to an object which the failed step holds too. So if
+    there are any, and nothing was removed or replaced, the retry runs without a replay, and the app logs a warning.
+    What the failed execution has appended to such a list is removed first, provided that all entries come from
+    ``async def`` steps themselves and not from their tasks or threads. Any other entry stays, so the retry may add it a
+    second time. The entries of a thread count as the failed step's if the container was not empty at first, and has
+    grown neither before another step's success nor after the failure.
 
-    If an object that a parallel step holds too has only gained entries, the retry runs at once, and the app logs a
-    warning. The entries stay, because they may be the other step's. So the retry may add its own a second time.
+    While other steps run, a retry sees these changes without a warning:
 
-    While other steps run, a retry sees these changes in a closure or a default without a warning:
-
-    * a new key, attribute or member of a set that is private, lies below a private attribute or is a cached property,
-      or a first value there in place of None, since that is how caches are filled;
-    * a new order of a dict's keys, and attributes of a function or of a subclass of list, dict, set or deque;
-    * a change inside an object that the handler or another step has added since the step began;
-    * state in C that the object leaves out when it is pickled, or that belongs to an object which is callable or
-      hashed by its content;
-    * changes that the step's own tasks or threads make after the retry is due.
+    * an attribute of a function, and the order of an ``OrderedDict``;
+    * state in C that belongs to an object which is callable or hashed by its content;
+    * what a thread changes after the retry is due, if the step has started it without the event loop, and the thread
+      holds only a part of an argument, or data that a parallel step holds too.
     """
 
     @overload

@@ -96,18 +96,18 @@ def test_a_doubt_loses_nothing_that_a_neighbour_collects(house, seconds) -> None
         results, packer = list[str](), zlib.compressobj()
 
         async def send() -> None:
-            results.append("sent" if packer else "")
             fail_once()
+            results.append("sent" if packer else "")
 
         async def collect() -> None:
             await asyncio.sleep(seconds)
             results.append("collected")
             await asyncio.sleep(5)
 
-        await asyncio.gather(ctx.run(send), ctx.run(collect))
+        await asyncio.gather(ctx.run(send), ctx.run(send), ctx.run(collect))
         house.ledger += results
 
-    assert house.run(body) == ["collected", "sent"]
+    assert house.run(body) == ["collected", "sent", "sent"]
 
 
 def test_an_entry_is_taken_back_if_a_neighbour_waits_for_the_retry(house) -> None:

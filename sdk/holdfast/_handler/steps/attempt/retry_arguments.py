@@ -7,9 +7,10 @@
     is a reader, and its `Snapshot` still holds                  in place                            in place
     may have changed an explicit argument                        waits for them, then a replay       a replay
     has changed a value in a closure or a default                likewise                            a replay
-    may have changed such a value, or began without being read   likewise, for a limited time        a replay
-    has changed neither                                          in place                            a replay
-    is an agent's, and has used up a file or an iterator         waits for them, then a replay       a replay
+    holds data that is not provably unchanged                    likewise, for a limited time        a replay
+    holds a container in which other steps have collected        in place; see `additions`           a replay
+    has changed nothing, and has left no work behind             in place                            a replay
+    is an agent's, and has changed a file or a table in `deps`   waits for them, then a replay       a replay
     is an agent's tool, and has changed its closure              see `tool_closures`
 
 A replay must wait for the other steps, which may in turn wait for this one. So unchanged data does without it.
@@ -25,12 +26,11 @@ A *reader* is a function whose first success since then has changed nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, partial
-from itertools import islice
-from types import FunctionType, MethodType
+from types import CellType, FunctionType, MethodType
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from holdfast._handler.sameness.contents import Contents, bound_data
 from holdfast._handler.sameness.fingerprint import (
@@ -48,7 +48,6 @@ from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._handler.sameness.streams import Stream
 from holdfast._handler.steps.attempt.tool_closures import ToolClosures, changed_in
-from holdfast._handler.steps.model.additions import CONTAINERS, CONTAINERS_PER_VALUE_MAX, Additions
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.watched import (
     CHANGED,
@@ -66,6 +65,7 @@ from holdfast._values.classes.handles import is_retried_in_place
 
 LARGE_VALUES_KEPT = 2
 """How many large bound values are not read again for later steps. They stay in memory for that."""
+_USES_MIN = 256
 
 
 class RetryArguments:
@@ -79,12 +79,10 @@ class RetryArguments:
         self._bound_members_left = self._large_members_left = LARGE_MEMBERS_MAX  # for bound values, and for snapshots
         self._large: dict[int, tuple[object, Contents]] = {}  # the latest large bound values, by their ids
         self._is_reader: dict[object, bool] = {}  # by `_identity`
+        self._uses: dict[int, ref[Use]] = {}  # by the values' ids. A WeakValueDictionary takes three times as long.
+        self._uses_max = _USES_MIN  # At this number, those that have ended are removed.
         self.handler_turns: HandlerTurns | None = None
         """Set once a step has a bound value."""
-
-    @cached_property
-    def _uses(self) -> WeakValueDictionary[int, Use]:
-        return WeakValueDictionary()
 
     @cached_property
     def tools(self) -> ToolClosures:
@@ -93,6 +91,9 @@ class RetryArguments:
     # ---------------------------------------------------------------- before a step's first execution
 
     def take_fingerprints(self, steps: Iterable[Step]) -> None:
+        if len(self._uses) > self._uses_max:
+            self._uses = {key: each for key, each in self._uses.items() if each() is not None}
+            self._uses_max = 2 * len(self._uses) + _USES_MIN
         known: dict[int, Fingerprint] = {}
         known_bound: dict[int, BoundValue] = {}
         for step in steps:
@@ -108,25 +109,22 @@ class RetryArguments:
                 else:
                     known_bound[id(value)] = self._read_bound(step, value)
                 bound.append((name, known_bound[id(value)]))
-            followed = [*dict.fromkeys(each for _, value in bound for each in value.followed)]
+            step.watch(watched := Watched(explicit, uses, bound, _cells(step.function, bound), []))
             if not step.kind.is_async:
-                for each in followed:
-                    each.has_threads = True
-            step.watch(Watched(explicit, uses, bound, followed, _ways(step, uses, bound), []))
+                for additions in watched.followed():
+                    additions.has_threads = True
 
     def count_references(self, steps: Iterable[Step]) -> None:
         """Call this last, because fingerprints and snapshots refer to the data."""
         for step in steps:
-            if step.watched is not None and step.watched.ways:
+            if step.watched is not None:
                 step.watched.count_references()
 
     def _read_bound(self, step: Step, value: object) -> BoundValue:
         if (earlier := self._large.get(id(value))) is not None:  # Whoever has changed it since is unknown.
             streams = [Stream(each.value, self._app) for each in earlier[1].streams]
             uses = self._use(step, [value])
-            return BoundValue(
-                (value,), earlier[1], streams, uses, _follow(uses), has_had_turn=True, has_missed_turn=True
-            )
+            return BoundValue((value,), earlier[1], streams, uses, has_had_turn=True, has_missed_turn=True)
         contents = Contents(value, self._app, self._lasting.near, max(self._bound_members_left, SMALL_MEMBERS_MAX))
         parts = [each.value for each in contents.streams]
         if contents.members <= SMALL_MEMBERS_MAX:
@@ -134,8 +132,7 @@ class RetryArguments:
         else:
             self._bound_members_left -= contents.members
             self._large = dict([*self._large.items(), (id(value), (value, contents))][-LARGE_VALUES_KEPT:])
-        uses = self._use(step, [value, *parts])
-        bound = BoundValue((value,), contents, contents.streams, uses, _follow(uses))
+        bound = BoundValue((value,), contents, contents.streams, self._use(step, [value, *parts]))
         self.handler_turns = self.handler_turns or HandlerTurns()
         self.handler_turns.add(bound)
         return bound
@@ -143,12 +140,16 @@ class RetryArguments:
     def _use(self, step: Step, values: Iterable[object]) -> dict[int, Use]:
         uses: dict[int, Use] = {}
         for value in values:
-            if (use := self._uses.get(id(value))) is None:
-                use = self._uses[id(value)] = Use((value,), step.completion_id)
+            if (use := self._use_of(value)) is None:
+                use = Use(value, step.completion_id, not step.kind.is_async)
+                self._uses[id(value)] = ref(use)
             elif use.first_step != step.completion_id:
-                use.is_shared = True
+                use.share()
             uses[id(value)] = use
         return uses
+
+    def _use_of(self, value: object) -> Use | None:
+        return None if (found := self._uses.get(id(value))) is None else found()
 
     def take_snapshots(self, steps: list[Step]) -> None:
         """Read each step of a loop, but only a bounded part of a wide fan-out, which one replay serves as a whole."""
@@ -233,7 +234,7 @@ class RetryArguments:
 
     def take_back_additions(self, step: Step) -> None:
         """Call this before a retry runs on changed data. No retry is meant to find the lists of a module restored."""
-        for additions in () if step.watched is None else step.watched.followed:
+        for additions in () if step.watched is None else step.watched.followed():
             if additions.has_entries_of(step.completion_id) and self.is_renewable(additions.part):
                 additions.take_back(step.completion_id)
 
@@ -241,7 +242,7 @@ class RetryArguments:
         """Return the name of mutable data in a step that began alone, or else ""."""
         explicit = explicit_arguments(step.function, step.args, step.kwargs)
         named = [(name_of(each, step.function), each.value) for each in explicit]
-        named += (each for each in bound_data(step.function, (), self._lasting) if id(each[1]) not in self._uses)
+        named += (each for each in bound_data(step.function, (), self._lasting) if not self._use_of(each[1]))
         for name, value in named:
             if holds_mutable_data(None, [value], self._app) and not self._lasting.includes(value):
                 return name
@@ -263,23 +264,11 @@ class RetryArguments:
         return self.tools.verdict(step, doubts), doubted
 
 
-def _follow(uses: dict[int, Use]) -> list[Additions]:
-    containers = (use for use in uses.values() if type(use.reference[0]) in CONTAINERS)
-    followed: list[Additions] = []
-    for use in islice(containers, CONTAINERS_PER_VALUE_MAX):
-        use.additions = use.additions or Additions(use.reference[0])
-        followed.append(use.additions)
-    return followed
-
-
-def _ways(step: Step, uses: dict[int, Use], bound: list[tuple[str, BoundValue]]) -> list[tuple[tuple[object], Use]]:
-    """A function that the step defines refers to the cells of its variables, and not to their values."""
-    own = {name: value for name, value in bound if not value.is_shared}
-    ways = [(use.reference, use) for each in (uses, *(value.uses for value in own.values())) for use in each.values()]
-    if own and type(function := step.function) is FunctionType:
-        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        ways += (((cell,), own[name].uses[id(own[name].value)]) for name, cell in cells if name in own)
-    return ways
+def _cells(function: Any, bound: list[tuple[str, BoundValue]]) -> Sequence[tuple[CellType, BoundValue]]:
+    if type(function) is not FunctionType or not (cells := function.__closure__):
+        return ()
+    names = function.__code__.co_freevars
+    return [(cells[names.index(name)], value) for name, value in bound if not value.is_shared and name in names]
 
 
 def _functions_in(arguments: Iterable[Argument]) -> list[object]:

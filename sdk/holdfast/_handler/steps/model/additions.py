@@ -14,8 +14,8 @@ from typing import Any
 
 CONTAINERS = frozenset((list, dict, set, deque, defaultdict))
 """The length of a subclass may be computed by the application's code."""
-CONTAINERS_PER_VALUE_MAX = 16
-"""How many of a value's outermost containers are followed. Each costs a step about 0.05 µs for every turn."""
+FOLLOWED_MAX = 32
+"""Among how many of a value's outermost parts a step follows the shared containers, for 0.05 µs each in every turn."""
 
 
 class Additions:
@@ -23,10 +23,10 @@ class Additions:
 
     __slots__ = ("_at_failure", "_entries", "_explained", "_first_length", "_may_hold_results", "has_threads", "part")
 
-    def __init__(self, part: Any) -> None:
+    def __init__(self, part: Any, first_length: int) -> None:
         self.part = part
-        self._first_length = self._explained = len(part)  # The latter grows with the entries of the turns.
-        self._may_hold_results = not part
+        self._first_length = self._explained = first_length  # The latter grows with the entries of the turns.
+        self._may_hold_results = not first_length
         self._entries: dict[int, list[Any]] = {}  # Of other containers than lists, only their number is known.
         self._at_failure: dict[int, int] = {}  # the length, if all entries until then may be the failed step's
         self.has_threads = False
@@ -79,7 +79,7 @@ def in_turns(work: Awaitable[Any], step: int, followed: Sequence[Additions]) -> 
         finally:
             error = None
             if before != [*map(len, parts)]:
-                for additions, length in zip(followed, before, strict=True):
+                for additions, length in dict(zip(followed, before, strict=True)).items():
                     if len(additions.part) > length:
                         additions.note_turn(step, length)
         try:

@@ -20,14 +20,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
+from itertools import islice
 from sys import getrefcount
-from typing import NamedTuple
+from types import CellType
+from typing import Any, NamedTuple
 from weakref import ref
 
 from holdfast._handler.sameness.contents import Change, Contents
 from holdfast._handler.sameness.fingerprint import Argument
 from holdfast._handler.sameness.streams import Stream
-from holdfast._handler.steps.model.additions import Additions
+from holdfast._handler.steps.model.additions import CONTAINERS, FOLLOWED_MAX, Additions
 
 OBSERVED_MEMBERS_MAX = 2_048
 """Most members that are compared around each turn of a handler, in about 0.3 ms. A fan-out has a turn for each step."""
@@ -54,14 +56,25 @@ class Verdict(IntEnum):
 UNCHANGED, UNPROVEN, KEPT, DOUBTFUL, CHANGED = Verdict
 
 
-@dataclass(eq=False)
 class Use:
     """Exists for as long as unfinished steps hold a value."""
 
-    reference: tuple[object]  # This keeps the value's id from being used again.
-    first_step: int  # a completion id
-    is_shared: bool = False  # Several steps have held it at the same time.
-    additions: Additions | None = None  # if it is among the outermost containers of a bound value
+    __slots__ = ("__weakref__", "additions", "first_length", "first_step", "has_thread", "is_shared", "reference")
+
+    def __init__(self, value: Any, first_step: int, has_thread: bool) -> None:
+        self.reference = (value,)  # This keeps the value's id from being used again.
+        self.first_step = first_step  # a completion id
+        self.has_thread = has_thread  # That step is a plain ``def``.
+        self.first_length = len(value) if type(value) in CONTAINERS else None
+        self.is_shared = False  # Several steps have held it at the same time.
+        self.additions: Additions | None = None  # of a container that is shared
+
+    def share(self) -> None:
+        if not self.is_shared:
+            self.is_shared = True
+            if self.first_length is not None:
+                self.additions = Additions(self.reference[0], self.first_length)
+                self.additions.has_threads = self.has_thread
 
 
 @dataclass(eq=False)
@@ -72,8 +85,8 @@ class BoundValue:
     contents: Contents
     streams: Sequence[Stream]
     uses: Mapping[int, Use]  # by the ids of the value, of its streams, and of its parts unless it is large
-    followed: Sequence[Additions]  # those of its `uses`
     is_shared: bool = False  # Several steps have begun with it.
+    _followed: list[Additions] | None = None  # once it `is_shared`, after which it does not change
     has_had_turn: bool = False  # The handler has run since it was read.
     has_missed_turn: bool = False  # It was not compared around such a turn.
 
@@ -85,7 +98,14 @@ class BoundValue:
         if not self.is_shared:
             self.is_shared = True
             for use in self.uses.values():
-                use.is_shared = True
+                use.share()
+            self._followed = self.followed()
+
+    def followed(self) -> list[Additions]:
+        """Return those of the outermost containers that several steps hold."""
+        if self._followed is not None:
+            return self._followed
+        return [use.additions for use in islice(self.uses.values(), FOLLOWED_MAX) if use.additions is not None]
 
     def verdicts(self, failed: int) -> Iterator[tuple[object, Verdict]]:
         """Yield the parts and streams that may have changed, each with its verdict for the step with this id."""
@@ -152,25 +172,42 @@ class Watched(NamedTuple):
     explicit: Sequence[Argument]
     uses: Mapping[int, Use]  # by the ids of those arguments
     bound: Sequence[tuple[str, BoundValue]]  # with the names of their variables or parameters
-    followed: Sequence[Additions]  # those of the bound values, each once
-    ways: Sequence[tuple[tuple[object], Use]]  # the parts and cells through which a thread could change unshared data
-    counts: list[int]  # of the references to those; see `leftover_work`
+    cells: Sequence[tuple[CellType, BoundValue]]  # A function that the step defines refers to these, not to the values.
+    counts: list[int]  # of the references to its cells and parts; see `leftover_work`
 
     @property
     def values(self) -> list[object]:
         return [each.value for each in self.explicit] + [each.value for _, each in self.bound]
+
+    def followed(self) -> list[Additions]:
+        """One that two variables hold may occur twice."""
+        found: list[Additions] = []
+        for _, value in self.bound:
+            found += value.followed()
+        return found
 
     def count_references(self) -> None:
         """Call this just before the step starts."""
         self.counts[:] = self._count()
 
     def _count(self) -> list[int]:
-        return [getrefcount(each[0]) for each, _ in self.ways]
+        if not (uses := self._uses()):
+            return []
+        return [getrefcount(use.reference[0]) for use in uses] + [getrefcount(each[0]) for each in self.cells]
+
+    def _uses(self) -> list[Use]:
+        """Leave out the values that several steps have begun with, which may be large."""
+        uses = [*self.uses.values()]
+        for _, value in self.bound:
+            if not value.is_shared:
+                uses += value.uses.values()
+        return uses
 
     def with_new_referrers(self) -> list[object]:
         """Return the unshared parts to which more objects refer than at `count_references`."""
-        compared = zip(self.ways, self.counts, self._count(), strict=True)
-        return [use.reference[0] for (_, use), before, now in compared if now > before and not use.is_shared]
+        uses = self._uses() + [value.uses[id(value.value)] for _, value in self.cells]
+        compared = zip(uses, self.counts, self._count(), strict=True)
+        return [use.reference[0] for use, before, now in compared if now > before and not use.is_shared]
 
     @property
     def references(self) -> object:
@@ -178,4 +215,4 @@ class Watched(NamedTuple):
         bound = [each for _, each in self.bound]
         uses = [use.reference for uses in (self.uses, *(each.uses for each in bound)) for use in uses.values()]
         values = [(each.reference, each.contents, each.streams) for each in bound]
-        return self.explicit, uses, values, self.followed, [each for each, _ in self.ways]
+        return self.explicit, uses, values, [cell for cell, _ in self.cells]

@@ -275,8 +275,8 @@ class Execution:
             awaitable = step.function(*step.args, **kwargs)
         except TypeError as error:
             raise explain_bad_arguments(step, kwargs, error)  # noqa: B904 - the cause is set
-        if step.watched is not None and step.watched.followed:
-            awaitable = in_turns(awaitable, step.completion_id, step.watched.followed)
+        if step.watched is not None and (followed := step.watched.followed()):
+            awaitable = in_turns(awaitable, step.completion_id, followed)
         try:
             value = await awaitable
         except (SystemExit, KeyboardInterrupt) as error:

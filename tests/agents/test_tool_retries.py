@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, field
+from functools import cached_property
 from io import BytesIO
 from queue import SimpleQueue
 from threading import Barrier
@@ -371,3 +372,54 @@ async def test_a_parallel_tool_does_not_hide_a_change_of_an_array_in_deps():
     UPLOADS.clear()
     await play(run, lambda: (None, None), calls=["mail scale"])
     assert UPLOADS == [b"250"] * 2
+
+
+async def test_a_node_that_only_uses_the_model_in_its_closure_is_retried_without_a_warning(caplog):
+    from langchain_openai import ChatOpenAI
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    from holdfast.agents.langgraph import durable
+
+    async def run(client, *_):
+        model = ChatOpenAI(model="scripted", api_key="none", base_url=str(client.base_url))
+
+        async def ask(state):
+            answer = await model.ainvoke("Go")
+            if step_attempt() == 1:
+                raise ConnectionError
+            return {"messages": [answer]}
+
+        graph = StateGraph(MessagesState).add_sequence([("first", ask), ("second", ask)]).add_edge(START, "first")
+        await durable(graph.compile(), model_retry=RETRY).ainvoke({"messages": []})
+
+    await play(run, lambda: (None, None), calls=[])
+    assert "may have changed" not in caplog.text
+
+
+@pytest.mark.parametrize("cache", ["cached property", "private dict"])
+async def test_a_cache_that_an_earlier_tool_has_filled_does_not_prevent_a_replay(cache):
+    class Rates:
+        def __init__(self) -> None:
+            self._known = {}
+
+        @cached_property
+        def euro(self) -> int:
+            return 1
+
+        def dollar(self) -> int:
+            return self._known.setdefault("USD", 2)
+
+    def build():
+        rates, items, taken = Rates(), ["a", "b"], []
+
+        def quote() -> int:
+            return rates.euro if cache == "cached property" else rates.dollar()
+
+        def take() -> None:
+            taken.append(items.pop())
+            if step_attempt() == 1:
+                raise ConnectionError
+
+        return [quote, take], taken
+
+    assert await play(with_tools, build, calls=["quote", "take"]) == ["b"]

@@ -11,8 +11,9 @@ from collections import deque
 from collections.abc import Container, Iterable
 from enum import IntEnum, auto
 from functools import partial
+from inspect import getattr_static
 from operator import is_
-from types import CellType, FunctionType
+from types import CellType, FunctionType, MemberDescriptorType
 from typing import Any
 
 from holdfast._handler.sameness.fingerprint import MEMBERS_PER_OBJECT, are_equal
@@ -53,7 +54,7 @@ class Change(IntEnum):
 class Part:
     """A container, an object, a variable's cell, or an opaque value, with what it held when it was last read."""
 
-    __slots__ = ("change", "is_of_client", "is_opaque", "members", "value")
+    __slots__ = ("change", "filled", "is_of_client", "is_opaque", "members", "value")
 
     def __init__(self, value: Any, members: _Members, *, is_of_client: bool, is_opaque: bool) -> None:
         self.value = value
@@ -62,6 +63,7 @@ class Part:
         """Whether it belongs to what may be a client, such as a cache on disk, whose state changes with any use."""
         self.is_opaque = is_opaque
         """Whether it is read like a fingerprint, which is slow."""
+        self.filled: tuple[Any, ...] = ()  # the keys that were FILLED
         self.change: Change | None = None
         """The worst that `Contents.compare` has found."""
 
@@ -185,6 +187,23 @@ class Contents:
                 if not are_equal(part.members[1], state, self._app):
                     part.change = Change.OVERWRITTEN
 
+    def filled_caches(self) -> set[int]:
+        """Return the ids of the parts that `compare` has found FILLED, if that looks like the use of a cache: they lie
+        below a private attribute, or have gained only attributes that are private or that their class computes."""
+        private, found = set[int](), set[int]()
+        for part in self.parts if any(each.change is Change.FILLED for each in self.parts) else ():
+            (keys, values), kind, is_private = part.members, class_of(part.value), id(part.value) in private
+            is_object = not part.is_opaque and kind is not CellType and nature_of_class(kind, self._app) != "container"
+            if is_private:
+                private.update(map(id, values))
+            elif is_object:
+                private.update(id(each) for name, each in zip(keys, values, strict=True) if name.startswith("_"))
+            if part.change is Change.FILLED and (
+                is_private or (is_object and all(_is_cache(kind, name) for name in part.filled))
+            ):
+                found.add(id(part.value))
+        return found
+
     def accept_changes(self) -> None:
         """Let the changes since the last `compare` count as none, except for those of opaque parts.
 
@@ -215,13 +234,18 @@ class Contents:
         if not (old.keys() <= new.keys() if is_set else [*old] == [*new][: len(old)]):
             return Change.OVERWRITTEN
         changes: list[Change] = []
+        filled: list[Any] = []
         for key, value in new.items():
             if key in old and are_equal([old[key]], [value], self._app):
                 continue
             if old.get(key) is not None or is_stream(class_of(value)):  # A new iterator is no cache, but is used up.
                 changes.append(Change.OVERWRITTEN)
+            elif is_set or (key not in old and not new_keys):
+                changes.append(Change.APPENDED)
             else:
-                changes.append(Change.APPENDED if is_set or (key not in old and not new_keys) else Change.FILLED)
+                changes.append(Change.FILLED)
+                filled.append(key)
+        part.filled += tuple(filled)
         return max(changes, default=None)
 
 
@@ -250,3 +274,9 @@ def _are_identical(old: list[Any], new: list[Any]) -> bool:
 def _key_of(key: Any) -> Any:
     """Return what identifies a key without calling its ``__hash__``."""
     return key if type(key) in SCALARS else (id(key),)
+
+
+def _is_cache(kind: Any, name: str) -> bool:
+    """Return whether reading the object may have filled the attribute: it is private, or its class computes it."""
+    computed = class_of(getattr_static(kind, name, None))
+    return name.startswith("_") or (computed is not MemberDescriptorType and hasattr(computed, "__get__"))

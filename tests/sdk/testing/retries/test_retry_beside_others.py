@@ -1,6 +1,7 @@
 """What a retry finds in data that parallel steps hold too, or that work of its failed execution still refers to."""
 
 import asyncio
+import logging
 import threading
 import zlib
 from collections.abc import Awaitable, Callable
@@ -8,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from holdfast import Context, RetryPolicy, Service, step_attempt
@@ -146,17 +148,51 @@ def test_nothing_is_taken_from_a_list_that_outlives_the_handler(house, monkeypat
     assert AUDIT["lines"] == ["slow", "failing", "failing"]
 
 
-@pytest.mark.parametrize("doubt", ["a def step holds it", "it has grown outside of the turns"])
-def test_nothing_is_taken_back_that_may_be_a_threads(doubt) -> None:
-    additions = Additions(rows := list[str]())
-    rows.append("a")
+def test_each_failure_takes_back_its_own_entries_and_no_keys(house) -> None:
+    async def body(ctx: Context) -> None:
+        results, status = list[str](), dict[str, str]()
+        report = {"results": results}
+
+        async def fetch(name: str) -> None:
+            results.append(name)
+            status[name] = "begun"
+            await asyncio.sleep(20 if name == "slow" else 0, report)
+            if name != "slow" and step_attempt() < 3:
+                raise ConnectionError
+
+        await asyncio.gather(*(ctx.run(fetch, name) for name in ("slow", "a", "b")))
+        house.ledger += [sorted(results), sorted(status)]
+
+    assert house.run(body) == [["a", "b", "slow"]] * 2
+
+
+def test_nothing_is_taken_back_from_a_list_that_has_grown_outside_of_the_turns() -> None:
+    additions = Additions(rows := ["a"], 0)
     additions.note_turn(1, 0)
-    if doubt == "a def step holds it":
-        additions.has_threads = True
-    else:
-        rows.append("b")
+    rows.append("b")
     additions.take_back(1)
-    assert rows[0] == "a"
+    assert rows == ["a", "b"]
+
+
+def test_parallel_steps_may_share_a_client_a_lock_and_a_logger(house, caplog) -> None:
+    async def body(ctx: Context) -> None:
+        client = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(200)), trust_env=False)
+        lock, log, found = asyncio.Lock(), logging.getLogger("shop"), asyncio.Queue[int]()
+
+        async def fetch() -> None:
+            async with lock:
+                status = (await client.get("http://localhost/")).status_code
+            log.info("fetched")
+            fail_once()
+            found.put_nowait(status)
+
+        async def consume() -> None:
+            house.note([await found.get(), await found.get()])
+
+        await asyncio.gather(ctx.run(fetch), ctx.run(fetch), ctx.run(consume))
+
+    assert house.run(body) == [(1, [200, 200])]
+    assert "may have changed" not in caplog.text
 
 
 # ---------------------------------------------------------------- leftover tasks, on virtual time
@@ -193,29 +229,45 @@ def partial_of(function: Callable[[Any], Awaitable[None]], value: Any) -> Callab
     return call
 
 
-def test_a_leftover_task_delays_no_retry_that_holds_no_data(house) -> None:
-    async def send(_: Warehouse) -> None:
+def test_a_leftover_task_delays_no_retry_whose_data_outlives_the_handler(house) -> None:
+    async def send(_: list[str]) -> None:
         house.note("sent")
         if step_attempt() == 1:
             await asyncio.gather(asyncio.sleep(10), house.load([1]))
 
     async def body(ctx: Context) -> None:
-        await asyncio.gather(ctx.run(send, house), ctx.run(asyncio.sleep, 20))
+        await asyncio.gather(ctx.run(send, AUDIT["lines"]), ctx.run(asyncio.sleep, 20))
 
     assert house.run(body)[-1] == (1, "sent")
 
 
-def test_steps_that_fail_together_share_one_search_for_tasks(house, monkeypatch) -> None:
+def test_steps_that_fail_together_share_one_search_for_tasks_and_later_ones_are_in_doubt(house, monkeypatch) -> None:
     monkeypatch.setattr(leftover_work, "SEARCHED_TASKS_MAX", 1)
 
-    async def send(rows: list[int]) -> None:
+    async def send(seconds: list[int]) -> None:
+        if step_attempt() == 1:
+            await asyncio.sleep(seconds[0])
         fail_once()
-        house.note(len(rows))
+        house.note(seconds[0])
 
     async def body(ctx: Context) -> None:
-        await asyncio.gather(*(ctx.run(send, [n]) for n in range(5)), ctx.run(asyncio.sleep, 20))
+        await asyncio.gather(*(ctx.run(send, [n]) for n in (0, 0, 0, 5)), ctx.run(asyncio.sleep, 20))
 
-    assert house.run(body) == [(1, 1)] * 5
+    assert house.run(body) == [(1, 0), (1, 0), (1, 0), (20, 5)]
+
+
+def test_a_neighbours_references_to_shared_data_are_no_leftover_work(house, monkeypatch) -> None:
+    monkeypatch.setattr(leftover_work, "_has_foreign_threads", lambda: True)
+
+    async def watch(rows: list[int]) -> int:
+        await house.is_loaded.wait()
+        return len(rows)
+
+    async def body(ctx: Context) -> None:
+        rows = [250]
+        await asyncio.gather(ctx.run(house.load, rows, 1), ctx.run(watch, rows))
+
+    assert house.run(body) == [(0, 250), (1, 250)]
 
 
 # ---------------------------------------------------------------- threads
@@ -282,6 +334,36 @@ async def test_a_leftover_thread_does_not_change_the_data_of_a_retry(is_due, way
 
     with ThreadPoolExecutor() as pool:
         assert await call(body) == 2
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_an_entry_that_a_thread_adds_during_another_steps_turn_is_not_taken_back(is_due, is_first) -> None:
+    is_in_turn, has_added = threading.Event(), threading.Event()
+
+    async def body(ctx: Context) -> list[str]:
+        results: list[str] = []
+
+        def collect() -> None:
+            is_in_turn.wait(WAIT_SECONDS)
+            results.append("a")
+            has_added.set()
+            is_due.wait(WAIT_SECONDS)
+            results.append("c")
+
+        async def send() -> int:
+            await asyncio.sleep(0.01)
+            is_in_turn.set()
+            has_added.wait(WAIT_SECONDS)
+            fail_once()
+            return len(results)
+
+        async def other() -> None:
+            results.append("b")
+
+        await asyncio.gather(*map(ctx.run, [collect, send, other] if is_first else [send, other, collect]))
+        return results
+
+    assert sorted(await call(body)) == ["a", "b", "c"]
 
 
 async def test_a_def_step_does_not_add_to_a_shared_order_twice(is_due) -> None:

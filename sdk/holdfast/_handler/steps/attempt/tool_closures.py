@@ -57,7 +57,7 @@ class ToolClosures:
             yield
         finally:
             self._running.discard(step)
-        if (contents := self._before.pop(step, None)) is not None and (changed := changed_in(contents)):
+        if (contents := self._before.pop(step, None)) is not None and (changed := _collected_in(contents)):
             self._collected.update((id(each), each) for each in changed)
             on_collected()
 
@@ -76,11 +76,17 @@ class ToolClosures:
         if not self._would_renew(doubts):
             return UNCHANGED
         running = [self._before[number] for number in self._running if number in self._before]
-        collected = [*self._collected.values(), *(part for each in running for part in changed_in(each))]
+        collected = [*self._collected.values(), *(part for each in running for part in _collected_in(each))]
         return KEPT if step.failures > REPLAYS_MAX or self._would_renew(collected) else DOUBTFUL
 
     def _would_renew(self, parts: list[object]) -> bool:
         return not all(map(self._lasting.may_hold, parts))
+
+
+def _collected_in(contents: Contents) -> list[object]:
+    """Return what a replay may lose. A cache is no loss."""
+    changed, caches = changed_in(contents), contents.filled_caches()
+    return [each for each in changed if id(each) not in caches]
 
 
 def changed_in(contents: Contents) -> list[object]:

@@ -21,7 +21,16 @@ FOLLOWED_MAX = 32
 class Additions:
     """Those to one container, since the first of the steps that hold it began. The keys are completion ids."""
 
-    __slots__ = ("_at_failure", "_entries", "_explained", "_first_length", "_may_hold_results", "has_threads", "part")
+    __slots__ = (
+        "_at_failure",
+        "_entries",
+        "_explained",
+        "_first_length",
+        "_may_hold_results",
+        "_was_shortened",
+        "has_threads",
+        "part",
+    )
 
     def __init__(self, part: Any, first_length: int) -> None:
         self.part = part
@@ -29,6 +38,7 @@ class Additions:
         self._may_hold_results = not first_length
         self._entries: dict[int, list[Any]] = {}  # Of other containers than lists, only their number is known.
         self._at_failure: dict[int, int] = {}  # the length, if all entries until then may be the failed step's
+        self._was_shortened = False  # by `take_back`
         self.has_threads = False
         """Whether a ``def`` step holds it, whose entries may arrive during another step's turn."""
 
@@ -63,6 +73,12 @@ class Additions:
             if (index := next((n for n in reversed(range(len(rows))) if rows[n] is entry), None)) is not None:
                 del rows[index]
                 self._explained -= 1
+                self._was_shortened = True
+
+    @property
+    def lacks_only_taken_entries(self) -> bool:
+        """Whether `take_back` explains why entries are gone."""
+        return self._was_shortened and len(self.part) >= self._explained
 
 
 @coroutine

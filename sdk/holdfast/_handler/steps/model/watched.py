@@ -127,9 +127,10 @@ class BoundValue:
         use = self.uses.get(id(part))
         if not (use or self.uses[id(self.value)]).is_shared:
             return UNPROVEN if change is Change.FILLED else CHANGED if is_certain else DOUBTFUL
-        if change is Change.OVERWRITTEN:
+        additions = None if use is None else use.additions
+        if change is Change.OVERWRITTEN and not (additions and additions.lacks_only_taken_entries):
             return DOUBTFUL
-        return KEPT if use is None or use.additions is None or use.additions.has_others_than(failed) else UNPROVEN
+        return KEPT if additions is None or additions.has_others_than(failed) else UNPROVEN
 
 
 class HandlerTurns:

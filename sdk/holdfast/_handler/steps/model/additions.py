@@ -26,6 +26,7 @@ class Additions:
         "_entries",
         "_explained",
         "_first_length",
+        "_is_list",
         "_may_hold_results",
         "_was_shortened",
         "has_threads",
@@ -34,6 +35,7 @@ class Additions:
 
     def __init__(self, part: Any, first_length: int) -> None:
         self.part = part
+        self._is_list = type(part) is list
         self._first_length = self._explained = first_length  # The latter grows with the entries of the turns.
         self._may_hold_results = not first_length
         self._entries: dict[int, list[Any]] = {}  # Of other containers than lists, only their number is known.
@@ -43,7 +45,7 @@ class Additions:
         """Whether a ``def`` step holds it, whose entries may arrive during another step's turn."""
 
     def note_turn(self, step: int, length_before: int) -> None:
-        added = self.part[length_before:] if type(self.part) is list else [None] * (len(self.part) - length_before)
+        added = self.part[length_before:] if self._is_list else [None] * (len(self.part) - length_before)
         self._entries.setdefault(step, []).extend(added)
         self._explained += len(added)
 
@@ -66,9 +68,9 @@ class Additions:
 
     def take_back(self, failed: int) -> None:
         """Remove what a step has appended to a list, if it is known who has added each entry."""
-        if type(self.part) is not list or self.has_threads or len(self.part) != self._explained:
+        if not self._is_list or self.has_threads or len(self.part) != self._explained:
             return
-        rows: Any = self.part
+        rows = self.part
         for entry in self._entries.pop(failed, ()):
             if (index := next((n for n in reversed(range(len(rows))) if rows[n] is entry), None)) is not None:
                 del rows[index]

@@ -148,6 +148,27 @@ async def test_a_call_that_has_not_begun_is_withdrawn():
     assert sorted(await ledger_of_cancelled(waits_in_queue)) == ["charge", "refund None"]
 
 
+async def test_that_holds_for_steps_that_collect_into_one_list():
+    service = Service("shop")
+
+    @service.handler
+    async def pay(ctx: Context) -> list[str]:
+        payments = []
+
+        async def collect() -> None:
+            payments.append(await asyncio.to_thread(charge))
+
+        await asyncio.gather(*(ctx.step(timeout=0.2)(collect) for _ in range(2)))
+        return payments
+
+    async with Engine([service], replay="never") as engine:
+        run = await engine.send(pay)
+        await until(lambda: bank.is_stopping)
+        bank.answers.set()
+        assert await run.result() == ["p-1", "p-1"]
+    assert bank.ledger == ["charge", "charge"]
+
+
 @pytest.mark.parametrize("step", SUCCEEDING)
 async def test_a_success_after_the_timeout_is_not_repeated(step):
     service = Service("shop")

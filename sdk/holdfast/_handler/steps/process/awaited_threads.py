@@ -21,7 +21,6 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from itertools import takewhile
 from threading import current_thread, local
 from types import BuiltinMethodType
 from typing import Any, ParamSpec, Protocol, TypeVar
@@ -147,18 +146,15 @@ def _run_in_executor(run: Callable[..., Any], executor: Executor | None, func: C
     return awaited
 
 
-def last_awaited_call(task: asyncio.Task[Any], called_from: str) -> FunctionCalls | None:
+def last_awaited_call(task: asyncio.Task[Any], coroutine: object) -> FunctionCalls | None:
     """Return the call for which a step's task waits, if it has begun and the step has nothing else to await or stop.
 
-    The module ``called_from`` has called the step's function."""
+    ``coroutine`` is what the step's function has returned."""
     awaited = awaited_future(task)
     if awaited is None or awaited not in _AWAITED:
         return None
-    frames = reversed([*waiting_frames(task.get_coro())])
-    is_last = all(
-        map(is_at_last_await, takewhile(lambda frame: frame.f_globals.get("__name__") != called_from, frames))
-    )
-    return _AWAITED[awaited].begun_call() if is_last else None
+    frames = [*waiting_frames(coroutine)]  # There are none once it has ended, and an interceptor awaits the call.
+    return _AWAITED[awaited].begun_call() if frames and all(map(is_at_last_await, frames)) else None
 
 
 class _FollowedExecutor(Executor):

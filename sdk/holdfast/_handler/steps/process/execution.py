@@ -122,7 +122,8 @@ class Execution:
     """The execution of a step that has no timeout, unnamed limit, interceptors or resources."""
 
     __slots__ = (
-        "_call", "_context", "_done", "_facilities", "_interruption", "_is_called", "_reserved", "_step", "_task",
+        "_call", "_context", "_coroutine", "_done", "_facilities", "_interruption", "_is_called", "_reserved", "_step",
+        "_task",
     )  # fmt: skip
 
     def __init__(self, facilities: Facilities, step: Step, context: Context, done: StepDone) -> None:
@@ -134,6 +135,7 @@ class Execution:
         self._reserved: Job | None = None  # the claim on a thread, until the function is handed to that thread
         self._call: ThreadCall | None = None
         self._is_called = False  # an `async def` has been entered
+        self._coroutine: object = None  # what that call has returned
         self._interruption = _NOT_REQUESTED
 
     @property
@@ -169,7 +171,8 @@ class Execution:
         """Return the plain functions whose end the step's coroutine is to await, instead of being cancelled."""
         if (calls := self._context.get(FUNCTION_CALLS)) is not None and calls.running:
             return calls
-        return None if self._task is None else last_awaited_call(self._task, called_from=__name__)
+        coroutine = self._call.value if self._call is not None and self._call.has_awaitable else self._coroutine
+        return None if self._task is None else last_awaited_call(self._task, coroutine)
 
     @property
     def has_got_ctrl_c(self) -> bool:
@@ -272,7 +275,7 @@ class Execution:
             await self._report_lag()
         self._is_called = True
         try:
-            awaitable = step.function(*step.args, **kwargs)
+            awaitable = self._coroutine = step.function(*step.args, **kwargs)
         except TypeError as error:
             raise explain_bad_arguments(step, kwargs, error)  # noqa: B904 - the cause is set
         if step.watched is not None and (followed := step.watched.followed()):

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 FRAMEWORKS = pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
 
 
-async def ledger_of(run, *, polls, cancels, **options):
+async def ledger_of(run, *, polls, cancels, seconds=0.05, **options):
     """Let the first booking last until it is asked to stop. Only with ``polls`` does it learn of that."""
     from openai import AsyncOpenAI
 
@@ -28,7 +28,7 @@ async def ledger_of(run, *, polls, cancels, **options):
             has_begun.set()
             while not (step_cancelled() if polls else FUNCTION_CALLS.get().is_asked_to_stop):
                 threading.Event().wait(0.005)
-            threading.Event().wait(0.05)  # A retry or a cleanup that did not wait would begin now.
+            threading.Event().wait(seconds)  # A retry or a cleanup that did not wait would begin now.
         ledger.append("booked")
         return "booked"
 
@@ -59,3 +59,40 @@ async def test_a_tool_that_has_timed_out_runs_again_only_if_it_was_cut_short(run
 @FRAMEWORKS
 async def test_cleanup_follows_the_thread_of_a_cancelled_tool(run):
     assert await ledger_of(run, polls=True, cancels=True) == ["booked", "released"]
+
+
+@FRAMEWORKS
+async def test_cleanup_follows_a_cancelled_tool_that_then_passes_its_timeout(run):
+    ledger = await ledger_of(run, polls=False, cancels=True, seconds=1.5, tool_timeout=1)
+    assert ledger == ["booked", "released"]
+
+
+@FRAMEWORKS
+async def test_a_shield_of_the_handler_keeps_a_cancellation_from_a_tool(run):
+    from openai import AsyncOpenAI
+
+    service, ledger, may_end = Service("trips"), [], threading.Event()
+
+    def book(deps: Deps) -> str:
+        ledger.append("began")
+        may_end.wait(60)
+        ledger.append("stopped" if step_cancelled() else "booked")
+        return "booked"
+
+    @service.handler
+    async def plan(ctx: Context) -> None:
+        booking = asyncio.create_task(run(client, book, Deps()))
+        try:
+            await asyncio.shield(booking)
+        except Cancelled:
+            await ctx.run(lambda: may_end.set())
+            await booking
+
+    with ScriptedModel(lambda request: Reply("done") if request.step else Reply(calls=[("publish", {})])) as server:
+        client = AsyncOpenAI(base_url=server.url, api_key="none")
+        async with client, Engine([service], replay="never") as engine, asyncio.timeout(30):
+            sent = await engine.send(plan)
+            await until(lambda: ledger)
+            await sent.cancel()
+            await sent.result()
+    assert ledger == ["began", "booked"]

@@ -2,13 +2,16 @@
 
 import asyncio
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import uvloop
 
-from holdfast import Cancelled, Context, Service, step_cancelled
+from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, step_cancelled
 from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast.testing import Engine
-from tests.agents.test_tool_retries import Deps, langchain, openai_agents, pydantic_ai
+from tests.agents.test_tool_retries import Deps, langchain, openai_agents, pydantic_ai, with_tools
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -96,3 +99,66 @@ async def test_a_shield_of_the_handler_keeps_a_cancellation_from_a_tool(run):
             await sent.cancel()
             await sent.result()
     assert ledger == ["began", "booked"]
+
+
+@pytest.mark.parametrize("loop", [asyncio, uvloop], ids=["asyncio", "uvloop"])
+def test_the_late_success_of_a_graphs_task_counts_whoever_has_started_the_loop(loop):
+    from langgraph.func import entrypoint, task
+
+    from holdfast.agents.langgraph import durable
+
+    service, ledger = Service("orders"), []
+
+    @task
+    def charge() -> str:
+        time.sleep(0.8)
+        ledger.append("charged")
+        return "paid"
+
+    @entrypoint()
+    async def flow(order: str) -> str:
+        return await charge()
+
+    @service.handler
+    async def order(ctx: Context) -> str:
+        return await durable(flow, model_timeout=0.3, model_retry=RetryPolicy(0.01, max_attempts=2)).ainvoke("o1")
+
+    async def main() -> str:
+        async with Engine([service], replay="never") as engine:
+            return await engine.call(order)
+
+    assert (loop.run(main()), ledger) == ("paid", ["charged"])
+
+
+@pytest.mark.parametrize("loop", [asyncio, uvloop], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("wrap", [lambda call: call, asyncio.create_task], ids=["awaited", "in a task"])
+def test_an_async_tool_is_cancelled_while_its_own_thread_runs(loop, wrap, monkeypatch):
+    from openai import AsyncOpenAI
+
+    monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 60)
+    service, has_begun, may_end, ledger = Service("trips"), threading.Event(), threading.Event(), []
+
+    async def publish() -> str:
+        try:
+            await wrap(asyncio.to_thread(lambda: has_begun.set() or ledger.append(may_end.wait(5))))
+        finally:
+            may_end.set()
+        return "done"
+
+    @service.handler
+    async def plan(ctx: Context) -> None:
+        await with_tools(clients[0], [publish], Deps())
+
+    async def main() -> None:
+        clients.append(AsyncOpenAI(base_url=server.url, api_key="none"))
+        async with clients[0], Engine([service], replay="never") as engine:
+            sent = await engine.send(plan)
+            await until(has_begun.is_set)
+            await sent.cancel()
+            with pytest.raises(TerminalError):
+                await sent.result()
+
+    clients = []
+    with ScriptedModel(lambda request: Reply(calls=[("publish", {})])) as server, ThreadPoolExecutor() as thread:
+        thread.submit(loop.run, main()).result()  # No frame of that thread is the user's.
+    assert ledger == [True]

@@ -98,10 +98,20 @@ def innermost_frame(frame: FrameType | None) -> FrameType | None:
 
 
 def is_called_by_user() -> bool:
-    """Return whether the user's code has called the SDK, directly or through asyncio, and not a library."""
-    frames = _outwards(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
-    files = (frame.f_code.co_filename for frame in frames)
-    return is_user_code(next((file for file in files if not file.startswith(_FRAMEWORK_PATHS)), __file__))
+    """In a step: return whether the user's code has called the SDK, directly or through asyncio, and not a library.
+
+    Only the current task counts, because the frames beyond it belong to whoever has started the event loop. If it has
+    no other code, it is either the step's own task, in which an adapter calls, or as in ``gather(to_thread(f))``.
+    """
+    task = asyncio.current_task()
+    outermost = None if task is None else getattr(task.get_coro(), "cr_frame", None)
+    for frame in _outwards(sys._getframe(1)):  # pyright: ignore[reportPrivateUsage]
+        file = frame.f_code.co_filename
+        if file in _RUN_STEPS or not file.startswith(_FRAMEWORK_PATHS):
+            return is_user_code(file)
+        if frame is outermost:
+            break
+    return True
 
 
 def is_user_code(file: str) -> bool:

@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 
 RUN_HANDLER = "run"
+TASK_STEP = "execute"
+"""The step that calls the task's function, once for each attempt."""
 PATH_ATTRIBUTE, ID_ATTRIBUTE = "task", "task_id"
 WITHOUT_RESTARTS = "restarted_from IS NULL"
 """The SQL condition that leaves out the restarts of tasks, which no reset repairs."""

@@ -3,7 +3,9 @@
 import asyncio
 import re
 import shlex
+import threading
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
@@ -50,3 +52,37 @@ async def test_a_restart_warns_and_the_advised_reset_spares_copies_and_other_fun
         await command(node, *shlex.split(reset), "--yes")
         [trouble] = await soon(lambda: troubles(invocations=17, ended_invocations=33), "the mails are sent")
         assert (done, trouble["failed_task"]) == ({"mail": 16}, "shop.charge")
+
+
+@pytest.mark.slow
+async def test_a_reset_by_a_filter_spares_the_task_whose_thread_ran_on(request, tmp_path):
+    node = start_node(tmp_path, "--set", "node.partitions=1")
+    request.addfinalizer(node.process.kill)
+    service, calls = Service("tasks", metadata={JOURNAL_SHAPE_METADATA: "1"}), {}
+    may_end = threading.Event()
+
+    def execute(hangs: bool) -> None:
+        may_end.wait(60 if hangs else 0)
+
+    @service.handler
+    async def run(ctx: Context, hangs: bool) -> None:
+        with suppress(TimeoutError):
+            await ctx.step(timeout=0.5 if hangs else None, raises=TimeoutError)(execute, hangs)
+        if not may_end.is_set():
+            raise TerminalError("the task has failed")
+
+    async with Client(node.address) as client, worker(node, "v1", service):
+        for hangs in (False, True):
+            headers = {"x-holdfast-attributes": f"task=shop.mail&task_id={hangs}"}
+            calls[hangs] = await client.options(idempotency_key=str(hangs), headers=headers).send(run, hangs)
+            with pytest.raises(TerminalError):
+                await calls[hangs].result()
+        may_end.set()
+        reset = "invocations", "reset", "--attribute", "task=shop.mail", "--status", "failed_by_error", "--yes"
+        said = await asyncio.to_thread(node.cli, *reset)
+        assert "may have acted" in said.out + said.err, said
+        await client.attach(calls[False].id)
+        with pytest.raises(TerminalError):
+            await client.attach(calls[True].id)
+        await command(node, *reset, "--force")
+        await client.attach(calls[True].id)

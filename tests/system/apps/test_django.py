@@ -703,6 +703,23 @@ async def test_a_reset_runs_a_stopped_task_again_only_by_force(archive, hanging_
     assert ((await state_of(result))[:2], await written(text)) == (("SUCCESSFUL", 2), 2)
 
 
+async def test_a_task_whose_thread_ran_on_is_reset_only_by_force(archive, hanging_mail, monkeypatch):
+    with backend(TIMEOUT="1s"):
+        async with archive.engine() as engine:
+            result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, str(uuid4()))
+            await fails(engine, handle.id, "TimeoutError")
+            hanging_mail.released.set()
+            with pytest.raises(Exception, match=r"execute \(entry \d+\) was left running and may have acted"):
+                await engine.reset(handle.id)
+            monkeypatch.setattr(archive.tasks, "send_mail", lambda: 1 / 0)
+            await engine.reset(handle.id, force=True)
+            await fails(engine, handle.id, "ZeroDivisionError")
+            monkeypatch.setattr(archive.tasks, "send_mail", lambda: "sent")
+            await engine.reset(handle.id)  # The operator has overruled the doubt, and an exception raises none.
+            await engine.attach(handle.id)
+    assert await state_of(result) == ("SUCCESSFUL", 3, 2)
+
+
 async def test_a_worker_that_ignores_the_seed_cannot_take_over_a_reset_task(archive, monkeypatch):
     from holdfast.django.tasks.progress import InputSerde, Progress
 

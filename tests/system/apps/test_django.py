@@ -35,6 +35,8 @@ from holdfast.django import outbox
 from holdfast.django.connections import DatabaseConnections
 from holdfast.serde import serde_for
 from holdfast.testing import Engine
+from holdfast_proto.journal.journal_commands import RUNNING_STEPS_WAIT
+from tests.agents.journals import step_names
 from tests.cluster.real_node import RealNode, start_node
 from tests.cluster.workers.helpers import listed
 from tests.repository.documents import blocks
@@ -718,6 +720,22 @@ async def test_a_task_whose_thread_ran_on_is_reset_only_by_force(archive, hangin
             await engine.reset(handle.id)  # The operator has overruled the doubt, and an exception raises none.
             await engine.attach(handle.id)
     assert await state_of(result) == ("SUCCESSFUL", 3, 2)
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+async def test_a_task_that_ends_after_a_cancellation_shares_its_outcome_with_its_invocation(
+    archive, hanging_mail, monkeypatch, succeeds
+):
+    send_mail = archive.tasks.send_mail
+    monkeypatch.setattr(archive.tasks, "send_mail", lambda: send_mail() / succeeds)
+    async with archive.engine() as engine:
+        result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, str(uuid4()))
+        await asyncio.to_thread(hanging_mail.started.wait, 60)
+        await engine.cancel(handle.id)
+        await until(lambda: RUNNING_STEPS_WAIT in step_names(engine, handle.id))
+        hanging_mail.released.set()
+        await (engine.attach(handle.id) if succeeds else fails(engine, handle.id, "cancelled"))
+    assert await state_of(result) == (("SUCCESSFUL", 1, 0) if succeeds else ("FAILED", 1, 1))
 
 
 async def test_a_worker_that_ignores_the_seed_cannot_take_over_a_reset_task(archive, monkeypatch):

@@ -27,12 +27,14 @@ from django.utils import timezone
 from holdfast._calls.wire import format_error
 from holdfast._handler.attempt.invocation import current
 from holdfast._handler.diagnostics.subprocess_output import after_message, error_output
+from holdfast._handler.journal.rules import STOP_RULES
 from holdfast._handler.steps.model.interruption import Interrupted
 from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.process.retry_rules import IS_REPEATED_AFTER_TIMEOUT
 from holdfast._handler.steps.process.thread_call import is_thread_abandoned
 from holdfast._handler.steps.reports.progress import last_progress, record_progress, without_handover
 from holdfast._transactions.placement import StepStopped
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.context import Context
 from holdfast.django._sqlite import advice_on
 from holdfast.django.models import TaskRecord
@@ -139,6 +141,8 @@ class TaskRunner:
             except TerminalError as error:  # It was cancelled, no worker could run it, or the outcome is too large.
                 await ctx.run(self.store, request.id, outcome if outcome and is_final else Outcome.of_error(error))
                 await run.start_anew_if_reset(ctx, attempt)
+                if outcome and is_final and outcome.error is None and _success_counts(error):
+                    return
                 raise
             if outcome.error is None:
                 return
@@ -340,6 +344,11 @@ class TaskRunner:
         for name, value in changes.items():
             setattr(record, name, value)
         return bool(unchanged.update(**changes))
+
+
+def _success_counts(error: TerminalError) -> bool:
+    """Return whether the invocation of a task that has succeeded does so too, although this error has followed."""
+    return isinstance(error, Cancelled) and not began_on_earlier_sdk(STOP_RULES)
 
 
 def _supersedes(outcome: Outcome, record: TaskRecord) -> bool:

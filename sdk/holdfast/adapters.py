@@ -17,6 +17,7 @@ from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.features.adapter_runs import AdapterRun
 from holdfast._handler.journal.rules import STOP_RULES, TASK_RULES
 from holdfast._handler.runners.cleanups import Cleanups
+from holdfast._handler.runners.framework_runs import FrameworkRun
 from holdfast._handler.runners.loop import INLINE_EXECUTOR, InvocationLoop
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast._handler.steps.process.awaited_threads import StepThreads
@@ -34,6 +35,7 @@ from holdfast.errors import Suspended, UsageError
 
 __all__ = [
     "AdapterRun",
+    "FrameworkRun",
     "StepThreads",
     "before_handler_ends",
     "began_on_earlier_sdk",

@@ -25,7 +25,8 @@ A retry waits at least as long as the provider asks in ``Retry-After``, or Gemin
 has a fallback, that delay also holds back the other calls under the same named limit.
 
 When a tool fails the run, its framework cancels the parallel calls, and an ``async def`` tool gets ``CancelledError``.
-A plain ``def`` tool can't be stopped, with or without Holdfast, and a saga lets its steps finish.
+A plain ``def`` tool can't be stopped, with or without Holdfast, and a saga lets its steps finish. A handler that
+then fails waits for those calls, and for a graph's parallel nodes, and records their successes.
 
 Plain ``def`` tools and nodes run in the worker's step threads. If one hangs, its step times out and the worker can
 still exit, but the thread stays taken. The function can poll ``holdfast.step_cancelled()``, or ``replace_hung_after``

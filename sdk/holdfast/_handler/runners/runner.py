@@ -14,6 +14,7 @@ import msgspec
 
 from holdfast._calls.wire import Decode, from_failure
 from holdfast._handler.journal.waiter import SignalSource
+from holdfast._handler.runners.framework_runs import FrameworkRun
 from holdfast.context import Awakeable, CallFuture, Future
 from holdfast.errors import Cancelled
 from holdfast_proto import protocol_pb2 as pb
@@ -53,6 +54,13 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     """Whether cleanup has issued it, so that the first cancellation spares it. This applies to a call too."""
     is_stopping = False
     """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
+    framework_run: FrameworkRun | None = None
+    """The run that has issued it from one of its tasks."""
+
+    @property
+    def is_of_failed_run(self) -> bool:
+        """Whether its framework's run has failed, which is no giving up. A cancellation has a wait of its own."""
+        return self.framework_run is not None and self.framework_run.has_failed and not self.is_stopping
 
     def future_of_step(self) -> DurableFuture[T]:
         """Return this future, also if it is asked through a `WatchedWaiter`."""

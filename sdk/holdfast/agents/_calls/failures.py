@@ -6,6 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 from holdfast import Cancelled, NotDurable, TerminalError, UsageError
+from holdfast.adapters import FrameworkRun
 
 ENDING_RULES = 5
 """The SDK's rules from which a failed or cancelled run ends as it does without Holdfast."""
@@ -19,6 +20,7 @@ class FailureLatch:
 
     def __init__(self) -> None:
         self._failure: Exception | None = None
+        self.run = FrameworkRun()
 
     @property
     def is_terminal(self) -> bool:
@@ -42,4 +44,5 @@ class FailureLatch:
         except Exception as error:
             if self._failure is None and isinstance(error, (Cancelled, UsageError, NotDurable, *kinds)):
                 self._failure = error
+                self.run.note_error(error)  # The framework may store its history before it raises the error.
             raise

@@ -245,7 +245,7 @@ class DurableGraph:
         """Run a graph without a thread. However it ends, ``state`` has the values of its last checkpoint."""
         form = {"stream_mode": "values", "version": "v1", "subgraphs": False}
         arguments = {"output_keys": self._twin.output_channels} | call.kwargs | form
-        with node_tasks(self._twin, call.config) as config, _in_handler():
+        with node_tasks(self._twin, call.config) as config, _in_handler(call.run):
             async for values in self._twin.astream(call.input, config, **arguments):
                 state.clear()
                 state.update(values)
@@ -258,7 +258,7 @@ class DurableGraph:
 
     async def _invoke(self, call: _Call) -> Any:
         try:
-            with node_tasks(self._twin, call.config) as config, _in_handler():
+            with node_tasks(self._twin, call.config) as config, _in_handler(call.run):
                 result = await self._twin.ainvoke(call.input, config, **call.kwargs)
                 if isinstance(result, GraphOutput):
                     result = replace(result, value=await validated(call.run, _OUTPUT, result.value))
@@ -303,11 +303,11 @@ class _Call:
             steps.before_approval.append(self._thread.save_waiting)
         own = {RUN: self.run, private.CHECKPOINTER: self._thread}
         self.config: RunnableConfig = {**config, "configurable": configurable | own}
-        with _in_handler():
+        with _in_handler(self.run):
             self.input = name_input(steps.ctx, graph.channels, with_stable_ids(steps.ctx, input))
 
     async def next_item(self, items: AsyncGenerator[Any]) -> Any:
-        with _in_handler():  # The caller's code between two items is not part of the graph.
+        with _in_handler(self.run):  # The caller's code between two items is not part of the graph.
             item = await anext(items, _END)
             if item is not _END and self.kwargs.get("version") == "v2":
                 item["data"] = await validated(self.run, _OUTPUT, item["data"])
@@ -358,9 +358,9 @@ def _check_arguments(input: Any, kwargs: dict[str, Any]) -> Sequence[str]:
 
 
 @contextmanager
-def _in_handler() -> Generator[None]:
+def _in_handler(run: GraphRun) -> Generator[None]:
     """Run code of the graph. All its IO is in steps, so each replay would repeat any error that it raises."""
-    with inline_executor():
+    with run.failures.run.entered(), inline_executor():
         try:
             yield
         except (UsageError, NotDurable, InvalidValue, RetryableError):

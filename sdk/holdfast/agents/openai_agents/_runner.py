@@ -94,8 +94,9 @@ class DurableRunner:
     def running(self) -> Generator[None]:
         """Run code of the SDK, whose tasks inherit these settings."""
         token, checks = _ACTIVE.set(self), INPUT_CHECKS.set([])
+        run = self._run.failures.run
         try:
-            with self._run.scope.entered(), inline_executor(), terminal_errors(AgentsException):
+            with self._run.scope.entered(), run.entered(), inline_executor(), terminal_errors(AgentsException):
                 try:
                     yield
                 except Exception:

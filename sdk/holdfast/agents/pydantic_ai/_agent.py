@@ -31,7 +31,7 @@ from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import to_json
 
 from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import StepThreads, current_context, draw_id, inline_executor, is_in_step
+from holdfast.adapters import FrameworkRun, StepThreads, current_context, draw_id, inline_executor, is_in_step
 from holdfast.agents._files import File, Message
 from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._nesting import check_nesting
@@ -146,6 +146,7 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
         with (
             scope.entered(),
             scope.ending(),
+            FrameworkRun().entered(),
             terminal_errors(AgentRunError, FallbackExceptionGroup, *NON_RETRYABLE_ERRORS),
             inline_executor(),
             self.using_thread_executor(_THREADS),

@@ -32,7 +32,11 @@ def end_after_steps(attempt: Attempt, core: Core, context: Context, error: BaseE
         attempt.end(END)
         return
     waiters: dict[int, Any] = journal.completions.waiters
-    awaited = {n for n in journal.completions.open_steps() if event is Event.GROUP_END or not waiters[n].done()}
+    awaited = {
+        number
+        for number in journal.completions.open_steps()
+        if event is Event.GROUP_END or waiters[number].is_of_failed_run or not waiters[number].done()
+    }
     leftovers = executor.abandoned.awaitable_jobs(core.invocation.id, awaited)
     if not ((attempt.steps is not None and attempt.steps.finish_running(event)) or leftovers):
         attempt.end(END)

@@ -25,6 +25,7 @@ from holdfast._handler.journal.draws import has_shifted, may_have_shifted
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import ARGUMENT_RULES, PLACEHOLDER_RULES
 from holdfast._handler.runners.clock import HandlerClock
+from holdfast._handler.runners.framework_runs import FRAMEWORK_RUN
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.sameness.marks import arguments_field, identity_field
 from holdfast._handler.steps.model.options import COMMON_OPTIONS, failure_options, policy_of
@@ -152,6 +153,7 @@ class StepIssuer(msgspec.Struct, eq=False):
         future.is_step, future.step_id = True, number
         if task or after:
             future.task, future.is_wait = self._runner.task_serial, bool(after)
+            future.framework_run = FRAMEWORK_RUN.get()
         if stop is not None or self._runner.runs_cleanup():
             future.task, future.is_cleanup = self._runner.task_serial, True
         journal.completions.wait(number, future)

@@ -101,6 +101,9 @@ TABLE: dict[Event, Row] = {
     Event.SLOT_RELEASE:  Row(_WORKING,  (UNLIMITED,    UNLIMITED,        UNLIMITED)),
 }  # fmt: skip
 
+AS_FOR_GROUP = {Event.FAILURE: Event.GROUP_FAILURE, Event.END: Event.GROUP_END}
+"""The rows that apply instead to a step of a framework's run that has failed; see `framework_runs`."""
+
 
 def wait_seconds(event: Event, stage: Stage, demand: Demand) -> float:
     """Return for how long the event waits for such a step; 0 if it does not."""

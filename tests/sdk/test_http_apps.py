@@ -252,7 +252,8 @@ async def test_a_lost_request_stops_its_step(how: str) -> None:
     await app.close()
 
 
-async def test_a_step_that_starts_over_waits_for_the_thread_that_a_lost_request_has_left() -> None:
+@pytest.mark.parametrize(("is_last", "again"), [(False, ["begun", "sent"]), (True, [])])
+async def test_the_next_attempt_waits_for_the_thread_that_a_lost_request_has_left(is_last, again) -> None:
     post_office, release = Service("post"), threading.Event()
 
     def send() -> None:
@@ -260,10 +261,14 @@ async def test_a_step_that_starts_over_waits_for_the_thread_that_a_lost_request_
         release.wait(20)
         events.append("sent")
 
+    async def go_on() -> None:
+        await asyncio.to_thread(send)
+        await asyncio.sleep(0)
+
     @post_office.handler
     async def mail(ctx: Context) -> None:
         events.append("attempt")
-        await ctx.run(asyncio.to_thread, send)
+        await (ctx.run(asyncio.to_thread, send) if is_last else ctx.run(go_on))
 
     events.clear()
     app = asgi.app([post_office], log_level=None)
@@ -278,7 +283,7 @@ async def test_a_step_that_starts_over_waits_for_the_thread_that_a_lost_request_
     release.set()
     await request.task
     await app.close()
-    assert events == ["attempt", "begun", "attempt", "sent", "begun", "sent"]
+    assert events == ["attempt", "begun", "attempt", "sent", *again]
 
 
 @pytest.mark.parametrize(("asks", "executions"), [(False, 1), (True, 2)])

@@ -2105,7 +2105,7 @@ class Cause(_message.Message):
         """limit"""
         SLEEP: Cause._Kind.ValueType  # 80
         """What a handler awaits.
-        at_ms
+        at_ms; name, if it limits a cancellation's wait for the calls that it has cancelled.
         """
         CALL: Cause._Kind.ValueType  # 81
         """service, handler, key, other_id; detail: the input."""
@@ -2233,7 +2233,7 @@ class Cause(_message.Message):
     """limit"""
     SLEEP: Cause.Kind.ValueType  # 80
     """What a handler awaits.
-    at_ms
+    at_ms; name, if it limits a cancellation's wait for the calls that it has cancelled.
     """
     CALL: Cause.Kind.ValueType  # 81
     """service, handler, key, other_id; detail: the input."""

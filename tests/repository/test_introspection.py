@@ -27,7 +27,8 @@ ALLOWED = {
     "holdfast._handler.sameness.walk": {"bytecode"},
     # Nothing but its frame shows that code is in `finally` after a success. This only lets cleanup pass a cancellation,
     # and a step keep the success of its last thread.
-    "holdfast._handler.runners.cleanup_code": {"bytecode", "frames"},
+    "holdfast._handler.runners.cleanup_code": {"frames"},
+    "holdfast._handler.runners.control_flow": {"bytecode"},
     # This only lets the process exit beside a hung call in an executor of the application.
     "holdfast_proto.system.pool_threads": {"frames", "tracing"},
     # An inline limit is defined by its place in the code, which nothing else records. It never refuses a step.

@@ -29,6 +29,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, SuspendAttempt
 from holdfast_partition_processor.model.cluster.release import (
     KEPT_CANCELLATIONS_FORMAT,
+    LATE_CANCEL_FORMAT,
     SHARED_WORK_FORMAT,
     SIGNAL_RECORDS_FORMAT,
 )
@@ -207,10 +208,17 @@ def was_just_cancelled(context: ApplyContext, update: InvocationUpdate) -> bool:
 
 
 def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.Notification) -> None:
-    """Cancel an invocation that has started, because somebody has asked for that."""
-    if update.row.stop is not None and context.format >= KEPT_CANCELLATIONS_FORMAT:
-        update.row = replace(update.row, stop=replace(update.row.stop, was_cancel_requested=True))
-    append_cancel(context, update, signal)
+    """Cancel an invocation that has started, because somebody has asked for that.
+
+    The first request just after its deadline is no second cancellation: whoever sends it may not know of the first."""
+    row = update.row
+    if row.stop is not None and context.format >= KEPT_CANCELLATIONS_FORMAT:
+        update.row = replace(row, stop=replace(row.stop, was_cancel_requested=True))
+    is_first = row.stop is not None and not row.was_cancel_requested and context.format >= LATE_CANCEL_FORMAT
+    if is_first and was_just_cancelled(context, update) and row.status is not Status.PAUSED:
+        update.save(context, row.status)
+    else:
+        append_cancel(context, update, signal)
 
 
 def append_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.Notification) -> None:

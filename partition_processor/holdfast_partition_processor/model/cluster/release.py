@@ -236,6 +236,8 @@ STAND_INS_FORMAT = 8
 """From this format on, a handler's call is recorded whatever it names; see `model.features.stand_in`."""
 LEFT_THREADS_FORMAT = 8
 """From this format on, the next run on a key waits for the threads of the last; see `machine.ending.left_threads`."""
+LATE_CANCEL_FORMAT = 8
+"""From this format on, a request to cancel that comes just after a deadline adds no second cancel signal."""
 LAST_WORDS_FORMAT = 8
 """From this format on, a reset doubts a step that may have acted without an outcome; see `journal.last_words`."""
 
@@ -260,6 +262,7 @@ WAITING_CHANGES = (
     "A result or a promise reaches many waiting handlers in pages, so that its copies don't fill the memory.",
     "A run of any length can be reset, or restarted from an entry, and lists all its unconsumed messages.",
     "The next run on a key or a schedule waits for a thread that a timed-out or abandoned step has left running.",
+    "A cancellation waits for running steps and calls, lets their successes count, and spares running cleanup.",
     "A reset that would repeat a step which began and has no outcome needs force.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""

@@ -205,8 +205,8 @@ class Calls(msgspec.Struct, eq=False):
         output = stable(journal, "result", number, output)
         future = self._runner.future(wire.value_decoder(output, f"the result of {path}"))
         future.invocation_id_future = invocation_id
-        if stop is not None or self._runner.runs_cleanup():
-            future.is_cleanup = True
+        if (cleanup := self._runner.running_cleanup()) or stop is not None:
+            future.is_cleanup, future.cleanup_call = True, cleanup
         if cancel_abandoned is None:
             cancel_abandoned = self._definition.cancel_abandoned
         task = self._runner.task_serial

@@ -19,7 +19,7 @@ from holdfast._handler.journal.errors import ProtocolError
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import LARGE_VALUE_RULES
 from holdfast._handler.journal.size import UNMEASURED_BYTES_MAX
-from holdfast._handler.runners.runner import Runner
+from holdfast._handler.runners.runner import Runner, spare_read
 from holdfast.context import Future, StateList
 from holdfast.serde import Serde
 from holdfast_proto import protocol_pb2 as pb
@@ -121,7 +121,7 @@ class DurableList(StateList[Any], Operations):
         journal.command(MessageType.READ_LIST, message)
         future = self._runner.future(decode)
         journal.completions.wait(number, future)
-        return future
+        return spare_read(self._runner, future)
 
     def _decode(self, notification: pb.Notification) -> list[Any]:
         found, values = notification.list_range, self._journal.completions.take_list_items(notification.completion_id)

@@ -21,7 +21,7 @@ from holdfast._handler.attempt.newer_fields import checking_fields
 from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES, VARIABLE_RULES
-from holdfast._handler.runners.cleanup_code import is_running_cleanup
+from holdfast._handler.runners.cleanup_code import CleanupCall, running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
@@ -135,8 +135,8 @@ class AsyncRunner:
 
         return is_shielded
 
-    def runs_cleanup(self) -> bool:
-        return is_running_cleanup(_RUN_TASKS)
+    def running_cleanup(self) -> CleanupCall | None:
+        return running_cleanup(_RUN_TASKS)
 
     def cleanup_test(self) -> Callable[[DurableFuture[Any]], bool]:
         tasks = cleanup_tasks(self._loop.live_tasks())

@@ -1,50 +1,68 @@
 """Tells whether code is cleanup: a ``finally`` block, the exit of a context manager, or an ``except`` clause.
 
-A clause that can only end by raising is cleanup at any time. Any other may be a long fallback.
+A clause that can only end by raising is cleanup at any time. Any other may be a fallback, so it counts only if the
+handler enters it after a cancellation, and if that would have entered it too.
 
-No exception is in flight while such code runs after a success, so only the frames show it. They are judged by their
-bytecode. The source would not do: replay depends on the answer, and the file may be missing or have changed.
+No exception is in flight while such code runs after a success, so only the frames show it; see `control_flow`.
 """
 
 from __future__ import annotations
 
-import dis
 import gc
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
-from itertools import pairwise
 from types import AsyncGeneratorType, CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from holdfast._handler.diagnostics.location import OWNERS
+from holdfast._handler.runners.control_flow import catching_lines, handler_lines, raising_lines
 
 _EXITS = ("__exit__", "__aexit__")
-_MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
-_AWAITS = ("GET_AWAITABLE", "GET_ANEXT")
-_NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
-_CANCELLATIONS = ("CancelledError", "BaseException")
 
 CODES_MAX = 10_000
 """Most code objects whose cleanup is cached; the cache is cleared when it is full."""
 _cleanup_offsets: dict[int, tuple[CodeType, frozenset[int]]] = {}  # By id, since hashing code is slow.
 
 
-class CleanupTest:
-    """An ``except`` clause that the handler may get past counts only if it was entered after the cancellation."""
+class CleanupCall(NamedTuple):
+    """The outermost frame that cleans up, and the places in its task that have led to it."""
 
-    def __init__(self, earlier: Iterable[FrameType]) -> None:
-        """``earlier`` are the frames in which the handler waits before it gets the successes of its steps."""
-        self._in_earlier_clause = set(filter(_is_in_handler, earlier))
+    frame: FrameType
+    site: tuple[object, ...]
+
+    @staticmethod
+    def among(frames: Sequence[FrameType]) -> CleanupCall | None:
+        for index, frame in enumerate(frames):
+            if frame.f_code.co_name in _EXITS or _is_in_cleanup_block(frame):
+                return CleanupCall(frame, (frames[0], *((each.f_code, each.f_lasti) for each in frames[:index])))
+        return None
+
+
+class CleanupTest:
+    """Judges the frames of a handler that is owed its cancellation."""
+
+    def __init__(self, earlier: Iterable[FrameType], spared: Iterable[CleanupCall | None] = ()) -> None:
+        """``earlier`` are the frames in which the handler waits when the cancellation comes. ``spared`` is the cleanup
+        that is under way then."""
+        self._in_earlier_clause = set(filter(_is_in_catching_clause, earlier))
+        self._spared = {call.site: call.frame for call in spared if call is not None}
+
+    def includes_running(self, outermost: CodeType) -> bool:
+        """Another call of the spared cleanup is a loop's next round, which may consist of nothing else."""
+        frames = running_frames(outermost)
+        call = CleanupCall.among(frames) if self._spared else None
+        is_next_round = call is not None and self._spared.get(call.site, call.frame) is not call.frame
+        return not is_next_round and self.includes(frames)
 
     def includes(self, frames: Sequence[FrameType]) -> bool:
-        is_in_clause = any(_is_in_handler(frame) and frame not in self._in_earlier_clause for frame in frames)
+        is_in_clause = any(_is_in_catching_clause(frame) and frame not in self._in_earlier_clause for frame in frames)
         return is_in_clause or any(map(_is_in_cleanup_block, frames)) or _is_in_exit(frames)
 
 
-def is_running_cleanup(outermost: CodeType) -> bool:
-    """Return whether the program's code that a call of ``outermost`` has led to is cleanup, whatever a cancellation
-    does. The exits of the SDK's own context managers have rules of their own. Every step and call asks this."""
+def running_cleanup(outermost: CodeType) -> CleanupCall | None:
+    """Return the cleanup that the program is in since a call of ``outermost``, whatever a cancellation does.
+
+    The exits of the SDK's own context managers have rules of their own. Every step and call asks this."""
     frame: FrameType | None = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     is_in_block = has_exit = False
     while frame is not None and (code := frame.f_code) is not outermost:
@@ -52,11 +70,11 @@ def is_running_cleanup(outermost: CodeType) -> bool:
             is_in_block = is_in_block or _is_in_cleanup_block(frame)
             has_exit = has_exit or code.co_name in _EXITS
         frame = frame.f_back
-    if frame is None:  # The frames beyond the handler's would differ on replay.
-        return False
-    return is_in_block or (
-        has_exit and _is_in_exit([it for it in running_frames(outermost) if not _is_exit_of_sdk(it)])
-    )
+    if frame is None or not (is_in_block or has_exit):  # The frames beyond the handler's would differ on replay.
+        return None
+    frames = running_frames(outermost)
+    is_cleanup = is_in_block or _is_in_exit([each for each in frames if not _is_exit_of_sdk(each)])
+    return CleanupCall.among(frames) if is_cleanup else None
 
 
 def waits_in_cleanup(coroutine: Any) -> bool:
@@ -84,8 +102,8 @@ def is_in_finally(frame: FrameType) -> bool:
     return frame.f_lineno in handler_lines(frame.f_code, only_finally=True)
 
 
-def _is_in_handler(frame: FrameType) -> bool:
-    return frame.f_lineno in handler_lines(frame.f_code, only_finally=False)
+def _is_in_catching_clause(frame: FrameType) -> bool:
+    return frame.f_lineno in catching_lines(frame.f_code)
 
 
 def _is_in_exit(frames: Sequence[FrameType]) -> bool:
@@ -118,72 +136,6 @@ def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
-def is_at_last_await(frame: FrameType) -> bool:
-    """Return whether a suspended frame will await nothing more, and has no cleanup that a CancelledError would run."""
-    bytecode: Any = dis.Bytecode(frame.f_code)
-    instructions = {each.offset: each for each in bytecode}
-    targets = _exception_targets(bytecode)
-    at = max(offset for offset in instructions if offset <= frame.f_lasti)
-    return not (_cleans_up(instructions, targets, at) or _may_await(instructions, targets, at))
-
-
-def _cleans_up(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
-    while at in targets:
-        at = targets[at]
-        if instructions[at].opname == "PUSH_EXC_INFO":
-            handler = [each for offset, each in instructions.items() if targets.get(offset) == targets[at]]
-            if not any(each.opname in _MATCHES for each in handler) or any(
-                each.argval in _CANCELLATIONS for each in handler
-            ):
-                return True
-    return False
-
-
-def _may_await(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
-    reached = _reachable([at], [*_edges(instructions), *targets.items()])
-    return any(instructions[offset].opname in _AWAITS for offset in reached)
-
-
-def raising_lines(code: CodeType) -> frozenset[int]:
-    """Return the lines of the code's ``except`` clauses from which only an error leads out."""
-    if not (lines := handler_lines(code, only_finally=False)):
-        return lines
-    instructions = {each.offset: each for each in dis.Bytecode(code)}
-    line_at = {at: line for start, end, line in code.co_lines() if line is not None for at in range(start, end, 2)}
-    exits = [
-        at
-        for at, each in instructions.items()
-        if each.opname.startswith("RETURN")
-        or (at in line_at and line_at[at] not in lines and each.opname.startswith("CALL"))
-    ]
-    leaving = _reachable(exits, [(end, start) for start, end in _edges(instructions)])
-    return lines - {line_at.get(at) for at in leaving}
-
-
-def _edges(instructions: dict[int, dis.Instruction]) -> Iterator[tuple[int, int]]:
-    """Yield the offsets of each instruction and of each that may follow it without an error."""
-    for at, following in pairwise(instructions):
-        if not instructions[at].opname.startswith(_NO_SUCCESSOR):
-            yield at, following
-    yield from ((at, each.argval) for at, each in instructions.items() if each.opcode in dis.hasjrel)
-
-
-def _reachable(starts: list[int], edges: Iterable[tuple[int, int]]) -> set[int]:
-    ends: dict[int, list[int]] = {}
-    for start, end in edges:
-        ends.setdefault(start, []).append(end)
-    pending, reached = [*starts], set(starts)
-    while pending:
-        pending += (new := [end for end in ends.get(pending.pop(), ()) if end not in reached])
-        reached.update(new)
-    return reached
-
-
-def _exception_targets(bytecode: Any) -> dict[int, int]:
-    """Return where an error leads from each offset."""
-    return {at: entry.target for entry in bytecode.exception_entries for at in range(entry.start, entry.end, 2)}
-
-
 def running_frames(outermost: CodeType, thread: int | None = None) -> list[FrameType]:
     """Return the frames of this thread or another that a call of the code has led to, outermost first."""
     frames: list[FrameType] = []
@@ -210,28 +162,3 @@ def _is_generator(value: object) -> bool:
 
 def _first_of(value: object, *attributes: str) -> Any:
     return next((getattr(value, name) for name in attributes if hasattr(value, name)), None)
-
-
-@lru_cache(maxsize=1_024)
-def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
-    """Return the lines of the code's ``finally`` blocks, and perhaps of its ``except`` clauses.
-
-    Python compiles ``finally`` at least twice, and one copy is an exception handler that matches no class. A handler
-    begins with PUSH_EXC_INFO, and its instructions are those from which an error leads to where that one's does."""
-    bytecode: Any = dis.Bytecode(code)
-    instructions = [each for each in bytecode if each.opname not in ("NOP", "EXTENDED_ARG")]
-    targets = _exception_targets(bytecode)
-    skipped = ("POP_TOP", "WITH_EXCEPT_START") if only_finally else ("WITH_EXCEPT_START",)
-    starts = [(first, second) for first, second in pairwise(instructions) if first.opname == "PUSH_EXC_INFO"]
-    entries = {first.offset: targets[first.offset] for first, _ in starts}
-    handlers = {entries[first.offset] for first, second in starts if second.opname not in skipped}
-    if only_finally:
-        handlers -= {targets.get(each.offset) for each in instructions if each.opname in _MATCHES}
-    lines = set[int]()
-    for instruction in instructions:
-        target = targets.get(instruction.offset)
-        while target is not None and target not in handlers:
-            target = targets.get(entries.get(target, target))  # The body of a `try` is no part of its handler.
-        if target is not None and instruction.opname not in ("PUSH_EXC_INFO", "RERAISE"):
-            lines.add(instruction.positions.lineno)
-    return frozenset(lines)

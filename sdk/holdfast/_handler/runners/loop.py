@@ -29,7 +29,7 @@ import msgspec
 from holdfast._handler.diagnostics.location import await_location, caller, innermost_frame, is_user_code
 from holdfast._handler.journal.rules import TASK_RULES
 from holdfast._handler.runners.anyio_scopes import AnyioScopes
-from holdfast._handler.runners.cleanup_code import is_running_cleanup
+from holdfast._handler.runners.cleanup_code import running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import NEVER_MS, SLEEP_MS_MAX, HandlerClock
 from holdfast._handler.runners.runner import Checks, SignalFuture
@@ -333,7 +333,7 @@ class InvocationLoop(CustomLoop):
         if isinstance(parent, DurableTask):
             task.path, self.has_created_tasks = parent.next_child_path(), True
             task.creator, task.was_shielded = parent.serial, parent.was_shielded
-            if is_running_cleanup(InvocationLoop.run.__code__):
+            if running_cleanup(InvocationLoop.run.__code__):
                 task.is_cleanup = True
         self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.

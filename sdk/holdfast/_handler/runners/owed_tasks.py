@@ -7,12 +7,13 @@ usual, but stops at a task that cleans up. That one stays owed, until it waits o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
-from functools import partial
+from collections.abc import Callable, Collection, Iterator
+from functools import cache, partial
 from typing import Any
 
-from holdfast._handler.runners.cleanup_code import CleanupTest, running_frames, waiting_frames, waits_in_cleanup
+from holdfast._handler.runners.cleanup_code import CleanupTest, waiting_frames, waits_in_cleanup
 from holdfast._handler.runners.loop import InvocationLoop
+from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.shields import LiveTasks
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast_proto.system.asyncio_internals import awaited_future
@@ -33,20 +34,25 @@ def cleanup_tasks(tasks: LiveTasks) -> set[int]:
 class OwedTasks:
     """Create it just before the successes are delivered."""
 
-    def __init__(self, loop: InvocationLoop, cleaning: Iterable[int]) -> None:
-        """``cleaning`` has the serials of the tasks whose steps or calls were spared."""
+    def __init__(
+        self, loop: InvocationLoop, spared: Collection[DurableFuture[Any]], working: Callable[[], set[int]]
+    ) -> None:
+        """``spared`` are the steps and calls of cleanup. ``working`` returns the tasks that have any open."""
         self._loop = loop
+        self._working = working
         tasks = self._tasks = loop.live_tasks()
         self._newest = loop.newest_serial  # of `_tasks`
         self._awaited = {serial: awaited_future(task) for serial, task in tasks.items()}
-        self._cleanup = CleanupTest(frame for task in tasks.values() for frame in waiting_frames(task.get_coro()))
-        self._cleaning = set(cleaning)  # and those for whose cleanup they work
+        frames = (frame for task in tasks.values() for frame in waiting_frames(task.get_coro()))
+        self._cleanup = CleanupTest(frames, (future.cleanup_call for future in spared))
+        self._cleaning = {future.task for future in spared}  # and the tasks for whose cleanup those work
         helpers = cleanup_tasks(tasks) if self._cleaning else ()
         for serial in reversed(tasks):
             if serial in self._cleaning and serial in helpers:
                 self._cleaning.add(tasks[serial].creator)
         self._told: set[int] = set()  # The serials of those that the SDK has given the error before it was passed on.
         self._owed: dict[int, DurableTask[Any]] = {}
+        self._paid: set[int] = set()  # The serials of those that `take_due` has returned.
         self._unchecked: set[int] = set()  # The serials of those that may have left their cleanup.
         self.is_passed_on = False
 
@@ -70,20 +76,27 @@ class OwedTasks:
         if task.serial in self._told:
             self._told.remove(task.serial)
             return True
-        if is_first and self._may_clean_up(task) and self._task_in_cleanup(task) is not None:
+        if is_first and task.serial not in self._paid and self._may_clean_up(task) and self._task_in_cleanup(task) is not None:
             self._owed[task.serial] = task
             self._unchecked.add(task.serial)
         return task.serial in self._owed
 
+    def note_missed(self, task: DurableTask[Any], awaited: object) -> None:
+        """Note that a task goes on without the cancellation. It is owed that if the task that it has awaited was."""
+        if isinstance(awaited, DurableTask) and awaited.serial in self._owed:
+            self._owed[task.serial] = task
+            self._unchecked.add(task.serial)
+
     def take_due(self) -> list[DurableTask[Any]]:
         """Remove and return the owed tasks that have left their cleanup."""
         due: list[DurableTask[Any]] = []
-        serials, self._unchecked = self._unchecked, set()
+        serials, self._unchecked, busy = self._unchecked, set(), cache(self._busy_tasks)
         for serial in sorted(serials):
             if (task := self._owed.get(serial)) is None or task.done():
                 continue
-            if (cleaning := self._task_in_cleanup(task)) is None:
+            if (cleaning := self._task_in_cleanup(task)) is None or self._only_waits(cleaning, busy):
                 due.append(self._owed.pop(serial))
+                self._paid.add(serial)
             elif (awaited := awaited_future(cleaning)) is None:
                 self._unchecked.add(serial)
             else:
@@ -91,10 +104,20 @@ class OwedTasks:
         return due
 
     def runs_cleanup(self) -> bool:
-        if self._cleanup.includes(running_frames(InvocationLoop.run.__code__)):
+        if self._cleanup.includes_running(InvocationLoop.run.__code__):
             return True
         task = asyncio.current_task(self._loop)
         return isinstance(task, DurableTask) and self._creator_in_cleanup(task) is not None
+
+    def _only_waits(self, task: DurableTask[Any], busy: Callable[[], set[int]]) -> bool:
+        """Return whether cleanup that was under way has come to a sleep or another wait, which is not spared."""
+        if task.serial not in self._cleaning or (awaited := awaited_future(task)) is None:
+            return False
+        return not awaited.is_cleanup if isinstance(awaited, DurableFuture) else task.serial not in busy()
+
+    def _busy_tasks(self) -> set[int]:
+        tasks = self._loop.live_tasks()
+        return self._working() | {tasks[serial].creator for serial in cleanup_tasks(tasks)}
 
     def _check_again(self, serial: int, _: object) -> None:
         self._unchecked.add(serial)

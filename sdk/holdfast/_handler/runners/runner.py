@@ -14,6 +14,7 @@ import msgspec
 
 from holdfast._calls.wire import Decode, from_failure
 from holdfast._handler.journal.waiter import SignalSource
+from holdfast._handler.runners.cleanup_code import CleanupCall
 from holdfast._handler.runners.framework_runs import FrameworkRun
 from holdfast.context import Awakeable, CallFuture, Future
 from holdfast.errors import Cancelled
@@ -51,7 +52,9 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     is_wait = False
     """Whether it is one of the SDK's own, which only waits for other steps."""
     is_cleanup = False
-    """Whether cleanup has issued it, so that the first cancellation spares it. This applies to a call too."""
+    """Whether the first cancellation spares it, because cleanup has issued it. This applies to a call too."""
+    cleanup_call: CleanupCall | None = None
+    """That cleanup, if it would be one without a cancellation."""
     is_stopping = False
     """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
     framework_run: FrameworkRun | None = None
@@ -111,6 +114,13 @@ class SignalFuture(DurableFuture[T]):
     @property
     @abstractmethod
     def is_pending(self) -> bool: ...
+
+
+def spare_read(runner: Runner, future: DurableFuture[T]) -> DurableFuture[T]:
+    """Let a cancellation pass over a read of state. Whether that has to wait depends only on how state is loaded."""
+    if not future.done():
+        future.task, future.is_cleanup = runner.task_serial, True
+    return future
 
 
 class Checks(msgspec.Struct, frozen=True):
@@ -191,8 +201,8 @@ class Runner(Protocol):
         """Return a test for whether a `Waiter` belongs to work that a shield protects now."""
         ...
 
-    def runs_cleanup(self) -> bool:
-        """Return whether the running code is cleanup even without a cancellation; see `cleanup_code`."""
+    def running_cleanup(self) -> CleanupCall | None:
+        """Return the cleanup that the running code is in, even without a cancellation; see `cleanup_code`."""
         ...
 
     def cleanup_test(self) -> Callable[[DurableFuture[Any]], bool]:

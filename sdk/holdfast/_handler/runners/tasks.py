@@ -17,6 +17,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from functools import partial
 from hashlib import blake2b
 from types import TracebackType
 from typing import Any, TypeVar, cast
@@ -44,6 +45,8 @@ class CancelRequest(msgspec.Struct, frozen=True, eq=False):
     """Called with each task that it reaches."""
     puts_off: Callable[..., bool] | None = None
     """`OwedTasks.puts_off`, if it has waited for steps."""
+    on_missed: Callable[[DurableTask[Any], object], None] | None = None
+    """Likewise, `OwedTasks.note_missed`."""
 
 
 class TaskCancelled(asyncio.CancelledError):
@@ -82,17 +85,20 @@ class TaskCoroutine(msgspec.Struct, eq=False):
     send: Callable[[Any], Any]
     throw: Callable[..., Any]
 
-    def replace_next_cancel(self, request: CancelRequest, loop: Any) -> None:
+    def replace_next_cancel(self, request: CancelRequest, loop: Any, on_missed: Callable[[], None]) -> None:
         coroutine = self.coroutine
 
         def send(value: Any) -> Any:  # What the task awaited has ignored the cancellation.
             self.send, self.throw = coroutine.send, coroutine.throw
+            on_missed()
             return coroutine.send(value)
 
         def throw(error: BaseException) -> Any:
             self.send, self.throw = coroutine.send, coroutine.throw
             if isinstance(error, asyncio.CancelledError):
                 error = TaskCancelled.of(request, loop).with_traceback(error.__traceback__)
+            else:
+                on_missed()
             try:
                 return coroutine.throw(error)
             finally:
@@ -203,7 +209,8 @@ class DurableTask(asyncio.Task[T]):
             self.request = request
             self._requests += 1
             request.on_reach(self)
-            cast("TaskCoroutine", super().get_coro()).replace_next_cancel(request, loop)
+            on_missed = partial(request.on_missed or _do_nothing, self, awaited_future(self))
+            cast("TaskCoroutine", super().get_coro()).replace_next_cancel(request, loop, on_missed)
         return super().cancel(msg)
 
     # A handler that catches `Cancelled` does not have to call `uncancel`. asyncio is told of the invocation's
@@ -269,6 +276,10 @@ class DurableTask(asyncio.Task[T]):
         finally:
             self._is_leaving_group = False
             del self, leave, error, trace  # The traceback of the task's error holds this frame.
+
+
+def _do_nothing(*_: object) -> None:
+    pass
 
 
 wrap_task_group_exit(DurableTask, DurableTask[Any].leave_group)

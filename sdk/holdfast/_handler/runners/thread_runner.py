@@ -28,7 +28,7 @@ from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import TASK_RULES
-from holdfast._handler.runners.cleanup_code import CleanupTest, is_running_cleanup, running_frames
+from holdfast._handler.runners.cleanup_code import CleanupCall, CleanupTest, running_cleanup, running_frames
 from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import OpenCalls
@@ -60,6 +60,7 @@ class ThreadRunner:
         "_awaits",
         "_calls",
         "_interruption",
+        "_interrupts_waits",
         "_is_shielding",
         "_job",
         "_journal",
@@ -109,6 +110,7 @@ class ThreadRunner:
         self._interruption: Cancelled | None = None  # That cancellation, until the thread raises it.
         self._thread = 0  # Its identifier, once the handler runs.
         self._owed: CleanupTest | None = None  # Set while the handler is owed a cancellation; see `step_stop`.
+        self._interrupts_waits = False  # Its cleanup was under way already, so only steps and calls are spared.
         self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
@@ -161,15 +163,15 @@ class ThreadRunner:
         shielded = self._awaits if self._is_shielding else None
         return lambda waiter: shielded is not None and getattr(waiter, "future", waiter) is shielded
 
-    def runs_cleanup(self) -> bool:
-        return is_running_cleanup(ThreadRunner._run.__code__)
+    def running_cleanup(self) -> CleanupCall | None:
+        return running_cleanup(ThreadRunner._run.__code__)
 
     def cleanup_test(self) -> Callable[[DurableFuture[Any]], bool]:
         return lambda future: future.is_cleanup
 
     def is_owed_cancellation(self, *, also_in_cleanup: bool = False) -> bool:
         owed = self._owed
-        return owed is not None and (also_in_cleanup or not owed.includes(running_frames(ThreadRunner._run.__code__)))
+        return owed is not None and (also_in_cleanup or not owed.includes_running(ThreadRunner._run.__code__))
 
     def cancellation_error(self) -> Cancelled:
         self._owed = None
@@ -233,11 +235,12 @@ class ThreadRunner:
         assert awaits is not None, "the handler is blocked"
         stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
-        spared = set() if stop is None else set(map(id, stop.take_spared()))
+        spared = {} if stop is None else {id(future): future.cleanup_call for future in stop.take_spared()}
         if stop is not None:
             stop.deliver_successes()
             if awaits.done() or id(awaits) in spared:
-                self._owed = CleanupTest(running_frames(ThreadRunner._run.__code__, self._thread))
+                self._owed = CleanupTest(running_frames(ThreadRunner._run.__code__, self._thread), spared.values())
+                self._interrupts_waits = not awaits.done()
         self._calls.cancel_blocks(self._calls.blocks or ())
         journal.enter()
         try:
@@ -347,7 +350,9 @@ class ThreadRunner:
         self._journal.check()
         background, stop = self.background, self._journal.cancellation.stop
         if stop is not None:
-            if not (self._is_shielding or future.is_cleanup) and self.is_owed_cancellation():
+            if not (self._is_shielding or future.is_cleanup) and self.is_owed_cancellation(
+                also_in_cleanup=self._interrupts_waits
+            ):
                 future.fail(self.cancellation_error())
             self._fail_without_result()
             if (gate := self._journal.cancellation.gate) is not None and stop.has_waited:

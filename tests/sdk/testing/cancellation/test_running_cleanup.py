@@ -1,11 +1,12 @@
 """A first cancellation spares the steps and calls of cleanup that is already under way."""
 
 import asyncio
+import time
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 
 import pytest
 
-from holdfast import Context, RetryPolicy, Service, TerminalError, saga
+from holdfast import Cancelled, Context, ObjectContext, RetryPolicy, Service, TerminalError, VirtualObject, saga
 from holdfast._handler.journal.cancellation import Cancellation
 from holdfast.testing import Engine, _driver
 from tests.waiting import SECONDS_MAX, until
@@ -136,6 +137,56 @@ async def beside_other_work(ctx):
     )
 
 
+async def in_an_awaited_task(ctx):
+    await asyncio.ensure_future(in_finally(ctx))
+
+
+async def failing_in_an_awaited_task(ctx):
+    async def middle():
+        await asyncio.ensure_future(failing(ctx))
+
+    with suppress(TerminalError):
+        await asyncio.ensure_future(middle())
+
+
+async def in_each_round(ctx):
+    for _ in range(3):
+        await in_an_exit_alone(ctx)
+
+
+async def in_an_exit_alone(ctx):
+    async with rented(ctx):
+        pass
+
+
+async def before_a_fallback(ctx):
+    try:
+        await failing(ctx)
+    except Cancelled:
+        raise
+    except TerminalError:
+        await ctx.run(note, "fallback")
+
+
+async def failing(ctx):
+    try:
+        raise TerminalError("declined")
+    finally:
+        await release(ctx)
+
+
+def before(wait):
+    async def work(ctx):
+        try:
+            await ctx.run(str)
+        finally:
+            await release(ctx)
+            await wait(ctx)
+            await ctx.run(note, "waited")
+
+    return work
+
+
 async def after_a_commit(ctx):
     try:
         async with saga(ctx) as steps:
@@ -170,6 +221,8 @@ async def cancelled(code, replay="never", *, times=1, answers=True):
     [
         *(in_finally, in_a_call, in_tasks, with_a_timeout, in_an_exit, in_a_stack_of_futures),
         *(in_a_clause_that_raises, in_a_call_that_is_awaited_later, beside_other_work, after_a_commit),
+        *(in_an_awaited_task, failing_in_an_awaited_task, in_each_round, before_a_fallback),
+        *map(before, (lambda ctx: ctx.sleep("1d"), lambda _: asyncio.sleep(60), lambda _: asyncio.Event().wait())),
     ],
 )
 async def test_the_cleanup_ends_and_the_work_after_it_is_refused(work, replay):
@@ -201,6 +254,25 @@ def blocking(is_call):
 async def test_a_def_handler_ends_its_cleanup_too(is_call, replay):
     assert await cancelled(blocking(is_call), replay) == 409
     assert depot.ledger == ["unplug", "return"]
+
+
+@pytest.mark.parametrize("sleeps", [False, True])
+async def test_a_def_handler_begins_no_further_round_and_no_sleep(sleeps):
+    @contextmanager
+    def committed(ctx):
+        yield
+        ctx.run(unplug).result()
+        if sleeps:
+            ctx.sleep("1d").result()
+            ctx.run(note, "waited").result()
+
+    def code(ctx: Context) -> None:
+        for _ in range(3):
+            with committed(ctx):
+                pass
+
+    assert await cancelled(code) == 409
+    assert depot.ledger == ["unplug"]
 
 
 async def test_a_step_that_waits_for_its_retry_gets_it():
@@ -277,3 +349,63 @@ async def test_other_work_is_interrupted(work):
 
     assert await cancelled(code, answers=False) == 409
     assert depot.ledger == []
+
+
+async def test_a_cancellation_just_after_the_deadline_counts_as_one_with_it():
+    service = Service("shop")
+
+    @service.handler(deadline="1h")
+    async def rent(ctx: Context) -> None:
+        try:
+            await ctx.signal("never", bool)
+        finally:
+            await release(ctx)
+
+    async with Engine([service]) as engine:
+        run = await engine.send(rent)
+        result = asyncio.ensure_future(run.result())
+        await until(lambda: depot.is_asked)
+        await run.cancel()
+        await asyncio.sleep(0.05)  # An interruption would happen now.
+        depot.answers = True
+        with pytest.raises(TerminalError):
+            await result
+    assert depot.ledger == ["unplug", "return"]
+
+
+@REPLAYS
+@pytest.mark.parametrize("lazy_state", [False, True])
+async def test_a_read_of_state_is_no_wait_at_which_the_cancellation_is_raised(lazy_state, replay):
+    stock = VirtualObject("stock", lazy_state=lazy_state)
+
+    def reserve_item() -> None:
+        depot.is_asked = True
+        while not depot.answers:
+            time.sleep(0.001)
+
+    @stock.handler
+    async def reserve(ctx: ObjectContext) -> int:
+        await ctx.run(reserve_item)
+        return await ctx.get("count", int, 1) + len(await ctx.keys()) + len(await ctx.state_list("log", int).last(1))
+
+    async with Engine([stock], replay=replay) as engine:
+        run = await engine.send(reserve["van"])
+        await until(lambda: depot.is_asked)
+        await run.cancel()
+        await until(lambda: depot.cancellations)
+        depot.answers = True
+        assert await run.result() == 1
+
+
+@REPLAYS
+async def test_that_holds_for_a_read_that_is_under_way(replay):
+    stock = VirtualObject("stock", lazy_state=True)
+
+    @stock.handler
+    async def count(ctx: ObjectContext) -> int:
+        ctx.cancel(ctx.id)
+        return sum([await ctx.get(f"shelf {number}", int, 1) for number in range(10)])
+
+    async with Engine([stock], replay=replay) as engine:
+        assert await engine.call(count["van"]) == 10
+    assert depot.cancellations

@@ -154,8 +154,8 @@ class StepIssuer(msgspec.Struct, eq=False):
         if task or after:
             future.task, future.is_wait = self._runner.task_serial, bool(after)
             future.framework_run = FRAMEWORK_RUN.get()
-        if stop is not None or self._runner.runs_cleanup():
-            future.task, future.is_cleanup = self._runner.task_serial, True
+        if (cleanup := self._runner.running_cleanup()) or stop is not None:
+            future.task, future.is_cleanup, future.cleanup_call = self._runner.task_serial, True, cleanup
         journal.completions.wait(number, future)
         if recorded is not None and not new.item:
             task = recorded_task(recorded)

@@ -17,6 +17,7 @@ sleep can't reach a Lambda function whose step hangs.
 Code that is owed the cancellation begins no step and no call. Such a command is *refused*: it is not recorded, and its
 future raises the cancellation. Cleanup is never refused. It would have run if the cancellation had been raised at the
 step. For the same reason, the steps and calls that cleanup has already begun are *spared*: they are not stopped.
+So are reads of state.
 """
 
 from __future__ import annotations
@@ -75,8 +76,10 @@ class StepStop:
         for call in calls.values():
             call.future.task = call.task
         open_work = steps | {number: call.future for number, call in calls.items() if not call.future.done()}
-        if not open_work:
+        reads = [it for n, it in waiters.items() if n not in futures and n not in self._shielded and _is_read(it)]
+        if not (open_work or reads):
             return False
+        self._spared += reads
         is_cleanup = self._runner.cleanup_test()
         for number, future in open_work.items():
             if is_cleanup(future):
@@ -213,6 +216,11 @@ class _CallWait:
 
     def fail(self, error: BaseException) -> None:
         """Do nothing, because no code of the handler waits for the timer."""
+
+
+def _is_read(waiter: object) -> bool:
+    """See `spare_read`."""
+    return isinstance(waiter, DurableFuture) and waiter.is_cleanup and not waiter.done()
 
 
 def _completion_id(notification: _Notification) -> int:

@@ -29,7 +29,8 @@ from weakref import WeakSet
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import is_called_by_user
-from holdfast._handler.runners.cleanup_code import is_at_last_await, waiting_frames
+from holdfast._handler.runners.cleanup_code import waiting_frames
+from holdfast._handler.runners.control_flow import is_last_await
 from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
 from holdfast_proto.system.asyncio_internals import awaited_future, custom_executor, running_loop
 
@@ -154,7 +155,8 @@ def last_awaited_call(task: asyncio.Task[Any], coroutine: object) -> FunctionCal
     if awaited is None or awaited not in _AWAITED:
         return None
     frames = [*waiting_frames(coroutine)]  # There are none once it has ended, and an interceptor awaits the call.
-    return _AWAITED[awaited].begun_call() if frames and all(map(is_at_last_await, frames)) else None
+    is_last = frames and all(is_last_await(frame.f_code, frame.f_lasti) for frame in frames)
+    return _AWAITED[awaited].begun_call() if is_last else None
 
 
 class _FollowedExecutor(Executor):

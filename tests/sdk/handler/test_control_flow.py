@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast._handler.runners.cleanup_code import handler_lines, is_at_last_await, raising_lines
+from holdfast._handler.runners.control_flow import catching_lines, handler_lines, is_last_await, raising_lines
 
 CLAUSES = [
     ["try:", "finally:"],
@@ -82,6 +82,10 @@ class Program:
     async def __aexit__(self, *_):
         await self
 
+    @property
+    def is_at_last_await(self):
+        return is_last_await(self.coroutine.cr_code, self.coroutine.cr_frame.f_lasti)
+
     def resume(self, error=None):
         """Return whether it waits again."""
         self.events.clear()
@@ -99,7 +103,7 @@ def test_nothing_is_awaited_or_cleaned_up_after_a_last_await(seed, error):
         source = "\n".join(["async def handler():", *(text for text, _ in block(dice, 1, False, ()))])
         program = Program(source, dice)
         while program.resume():
-            if is_at_last_await(program.coroutine.cr_frame):
+            if program.is_at_last_await:
                 found += 1
                 assert not program.resume(error), source
                 assert error is not asyncio.CancelledError or not program.events, source
@@ -123,7 +127,7 @@ def test_nothing_is_awaited_or_cleaned_up_after_a_last_await(seed, error):
 def test_a_last_await_is_found(body, is_last):
     program = Program("async def handler():\n " + body.replace("\n", "\n "), None)
     program.resume()
-    assert is_at_last_await(program.coroutine.cr_frame) == is_last
+    assert program.is_at_last_await == is_last
 
 
 @pytest.mark.parametrize("clause", ["except KeyError:", "except (KeyError, OSError) as error:", "except* KeyError:"])
@@ -145,3 +149,28 @@ def test_a_clause_that_can_only_raise_is_found(loop, clause, ending, is_raising)
     source = "\n".join([*lines, *(f"   {line}" for line in ending.splitlines()), " await work()"])
     found = raising_lines(compile(source, "<program>", "exec").co_consts[0])
     assert found & {4, 6} == ({6} if is_raising else set())
+
+
+HEADERS = {
+    "KeyError": False,
+    "(OSError, kinds.Declined) as error": False,
+    "holdfast.Cancelled": True,
+    "(KeyError, TerminalError)": True,
+    "Exception as error": True,
+}
+
+
+@pytest.mark.parametrize("keyword", ["except", "except*"])
+def test_only_the_first_clause_that_would_catch_a_cancellation_is_found(keyword):
+    dice = random.Random(0)
+    for _ in range(60):
+        headers = [f" {each}" for each in dice.sample([*HEADERS], dice.randint(1, 3))]
+        headers += [""] * (keyword == "except" and dice.random() < 0.3)
+        lines, expected, is_caught = ["async def handler():", " try:", "  await work()"], set(), False
+        for header in headers:
+            lines += [f" {keyword}{header}:", "  try:", "   await work()", "  except OSError:", "   log(Exception)"]
+            if HEADERS.get(header.strip(), True) and not is_caught:
+                expected, is_caught = {len(lines) - 2, len(lines)}, True
+        source = "\n".join([*lines, " await work()"])
+        calls = {number for number, line in enumerate(source.splitlines(), 1) if line.endswith(")")}
+        assert catching_lines(compile(source, "<program>", "exec").co_consts[0]) & calls == expected, source

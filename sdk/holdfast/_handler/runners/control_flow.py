@@ -1,0 +1,150 @@
+"""Reads from bytecode where a function handles errors, and what it may do next.
+
+The source would not do: replay depends on the answers, and the file may be missing or have changed.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Collection, Iterable, Iterator
+from functools import lru_cache
+from itertools import pairwise, takewhile
+from math import inf
+from types import CodeType
+from typing import Any
+
+_MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
+_AWAITS = ("GET_AWAITABLE", "GET_ANEXT")
+_NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_CANCELLATIONS = ("CancelledError", "BaseException")
+_CATCHING = (*_CANCELLATIONS, "Cancelled", "TerminalError", "Exception")
+"""The classes of the error that a handler's cancellation raises."""
+
+
+class _Handlers:
+    """A handler begins with PUSH_EXC_INFO. Its instructions are those from which an error leads to where that one's
+    does, and that offset identifies it."""
+
+    def __init__(self, code: CodeType) -> None:
+        bytecode: Any = dis.Bytecode(code)
+        self.instructions = [each for each in bytecode if each.opname not in ("NOP", "EXTENDED_ARG", "NOT_TAKEN")]
+        self.targets = _exception_targets(bytecode)
+        starts = [pair for pair in pairwise(self.instructions) if pair[0].opname == "PUSH_EXC_INFO"]
+        self._entries = {first.offset: self.targets[first.offset] for first, _ in starts}
+        self.openings: dict[int, Any] = {self.targets[first.offset]: second for first, second in starts}
+        """The second instruction of each handler."""
+
+    def lines(self, handlers: Collection[int]) -> frozenset[int]:
+        lines = set[int]()
+        for instruction in self.instructions:
+            target = self.targets.get(instruction.offset)
+            while target is not None and target not in handlers:  # The body of a `try` is no part of its handler.
+                target = self.targets.get(self._entries.get(target, target))
+            if target is not None and instruction.opname not in ("PUSH_EXC_INFO", "RERAISE"):
+                lines.add(instruction.positions.lineno)
+        return frozenset(lines)
+
+    def clauses(self, handler: int) -> Iterator[tuple[int, bool]]:
+        """Yield the first line of each ``except`` clause, and whether the clause would catch a cancellation."""
+        following = self.openings[handler]
+        for index, match in enumerate(self.instructions):
+            if match.opname in _MATCHES and self.targets.get(match.offset) == handler:
+                header = takewhile(lambda each, at=following.offset: each.offset >= at, self.instructions[index::-1])
+                yield match.positions.lineno, any(each.argval in _CATCHING for each in header)
+                jump = next(each for each in self.instructions[index:] if each.opcode in dis.hasjrel)
+                following = next(each for each in self.instructions if each.offset >= jump.argval)
+                if match.opname == "CHECK_EG_MATCH":  # Its jump leads to code that tidies the stack.
+                    following = self.instructions[self.instructions.index(following) + 1]
+        if following.opname == "POP_TOP":
+            yield following.positions.lineno, True
+
+
+@lru_cache(maxsize=1_024)
+def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
+    """Return the lines of the code's ``finally`` blocks, and perhaps of its ``except`` clauses.
+
+    Python compiles ``finally`` at least twice, and one copy is an exception handler that matches no class."""
+    found = _Handlers(code)
+    skipped = ("POP_TOP", "WITH_EXCEPT_START") if only_finally else ("WITH_EXCEPT_START",)
+    handlers = {handler for handler, opening in found.openings.items() if opening.opname not in skipped}
+    if only_finally:
+        handlers -= {found.targets.get(each.offset) for each in found.instructions if each.opname in _MATCHES}
+    return found.lines(handlers)
+
+
+@lru_cache(maxsize=1_024)
+def catching_lines(code: CodeType) -> frozenset[int]:
+    """Return the lines of the ``except`` clauses that a cancellation would enter, to judge by the names in them."""
+    found, lines = _Handlers(code), set[int]()
+    for handler in found.openings:
+        for (first, catches), (end, _) in pairwise([*found.clauses(handler), (inf, False)]):
+            if catches:
+                lines.update(line for line in found.lines({handler}) if line is not None and first <= line < end)
+                break
+    return frozenset(lines)
+
+
+def is_last_await(code: CodeType, offset: int) -> bool:
+    """Return whether code that waits here will await nothing more, and has no cleanup for a CancelledError."""
+    bytecode: Any = dis.Bytecode(code)
+    instructions = {each.offset: each for each in bytecode}
+    targets = _exception_targets(bytecode)
+    at = max(each for each in instructions if each <= offset)
+    return not (_cleans_up(instructions, targets, at) or _may_await(instructions, targets, at))
+
+
+def _cleans_up(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
+    while at in targets:
+        at = targets[at]
+        if instructions[at].opname == "PUSH_EXC_INFO":
+            handler = [each for offset, each in instructions.items() if targets.get(offset) == targets[at]]
+            if not any(each.opname in _MATCHES for each in handler) or any(
+                each.argval in _CANCELLATIONS for each in handler
+            ):
+                return True
+    return False
+
+
+def _may_await(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
+    reached = _reachable([at], [*_edges(instructions), *targets.items()])
+    return any(instructions[offset].opname in _AWAITS for offset in reached)
+
+
+def raising_lines(code: CodeType) -> frozenset[int]:
+    """Return the lines of the code's ``except`` clauses from which only an error leads out."""
+    if not (lines := handler_lines(code, only_finally=False)):
+        return lines
+    instructions = {each.offset: each for each in dis.Bytecode(code)}
+    line_at = {at: line for start, end, line in code.co_lines() if line is not None for at in range(start, end, 2)}
+    exits = [
+        at
+        for at, each in instructions.items()
+        if each.opname.startswith("RETURN")
+        or (at in line_at and line_at[at] not in lines and each.opname.startswith("CALL"))
+    ]
+    leaving = _reachable(exits, [(end, start) for start, end in _edges(instructions)])
+    return lines - {line_at.get(at) for at in leaving}
+
+
+def _edges(instructions: dict[int, dis.Instruction]) -> Iterator[tuple[int, int]]:
+    """Yield the offsets of each instruction and of each that may follow it without an error."""
+    for at, following in pairwise(instructions):
+        if not instructions[at].opname.startswith(_NO_SUCCESSOR):
+            yield at, following
+    yield from ((at, each.argval) for at, each in instructions.items() if each.opcode in dis.hasjrel)
+
+
+def _reachable(starts: list[int], edges: Iterable[tuple[int, int]]) -> set[int]:
+    ends: dict[int, list[int]] = {}
+    for start, end in edges:
+        ends.setdefault(start, []).append(end)
+    pending, reached = [*starts], set(starts)
+    while pending:
+        pending += (new := [end for end in ends.get(pending.pop(), ()) if end not in reached])
+        reached.update(new)
+    return reached
+
+
+def _exception_targets(bytecode: Any) -> dict[int, int]:
+    """Return where an error leads from each offset."""
+    return {at: entry.target for entry in bytecode.exception_entries for at in range(entry.start, entry.end, 2)}

@@ -83,6 +83,14 @@ async def in_own_executor() -> str:
         pool.shutdown(wait=False)
 
 
+async def like_asgiref() -> str:
+    call = asyncio.get_running_loop().run_in_executor(None, charge)
+    try:
+        return await asyncio.shield(call)
+    finally:
+        call.cancel()
+
+
 async def swallows_cancellation() -> str:
     bank.is_asked.set()
     try:
@@ -783,7 +791,9 @@ async def test_a_late_success_passes_through_the_interceptors(caplog):
     assert bank.ledger == ["charge", "commit"]
 
 
-@pytest.mark.parametrize(("step", "result"), [(export, "all"), (in_thread, "p-1"), (in_own_executor, "p-1")])
+@pytest.mark.parametrize(
+    ("step", "result"), [(export, "all"), (in_thread, "p-1"), (in_own_executor, "p-1"), (like_asgiref, "p-1")]
+)
 async def test_a_step_that_was_cut_short_by_its_timeout_is_retried_after_its_thread(step, result, caplog):
     async def code(ctx: Context) -> str:
         return await ctx.step(timeout=0.2)(step)

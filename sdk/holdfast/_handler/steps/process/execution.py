@@ -478,6 +478,8 @@ class GuardedExecution(Execution):
                 facilities.hard_limit.begin(step)
             return await self._within_timeout(proceed)
         except TimeoutError as error:
+            if self._is_called:
+                await asyncio.sleep(0)  # A call that the step has only just cancelled counts after one turn.
             await self._wait_for_threads(error)
             self._expect_late_success()
             raise

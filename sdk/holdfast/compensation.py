@@ -45,7 +45,7 @@ class Saga(SagaBase):
 def saga(ctx: Context, *, undo_with_outer: bool | None = None) -> Saga:
     """Return a context manager that undoes its block's steps if the block fails; see `holdfast.compensation`.
 
-    With ``undo_with_outer=True``, a block that succeeds inside another saga passes its undos to that one. Otherwise it
-    is final, and the app logs a warning unless you pass False.
+    A block that succeeds inside another saga passes its undos to that one, and is undone if that fails. With
+    ``undo_with_outer=False`` it is independent: its success is final, and its commits don't affect the outer saga.
     """
     return Saga(ctx, undo_with_outer=undo_with_outer)

@@ -215,7 +215,7 @@ class Interpreter:
         await self.ctx.call(fetch, self.order, idempotency_key=self.order)
 
     async def _inner(self, steps: Any, program: Program) -> None:
-        async with self.saga(undo_with_outer=True) as inner:
+        async with self.saga() as inner:
             await self.run(inner, program)
 
     async def _ship(self, steps: Any, how: str) -> None:

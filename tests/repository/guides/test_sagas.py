@@ -127,7 +127,7 @@ def test_an_inner_saga_is_undone_with_the_outer() -> None:
     page = load(PAGE)
 
     async def take_payment(ctx: Context, reference: str) -> None:
-        async with saga(ctx, undo_with_outer=True) as steps:
+        async with saga(ctx) as steps:
             steps.undo(page.refund, reference)
             await ctx.run(page.charge, reference)
 

@@ -254,6 +254,7 @@ WAITING_CHANGES = (
     "A producer can send the records that a restore has lost even after 32 further restores.",
     "An invalid command, such as a signal to a malformed id, fails alone and repeats no step.",
     "A text file for an agent gets plain line ends, and UTF-16 must be declared.",
+    "An inner saga is undone with its outer one by default.",
     "More than 1,000 failed steps of one invocation keep their counts and delays.",
     "A step that is retried beside more than 15 other emitting steps retracts all its items.",
     "A failure handler and the items of a failed batch get more than 32 entries of an error's metadata.",

@@ -75,6 +75,8 @@ ARGUMENT_RULES = 6
 """A step's mark, and its references, cover the small arguments beside a large one; see `sameness.marks`."""
 WORKFLOW_RUN_RULES = 6
 """A call or a send says whether it starts a workflow's run."""
+NESTING_RULES = 6
+"""An inner saga passes its undos to the outer one by default, and they keep their place in the order of undos."""
 STOP_RULES = 6
 """A cancellation is raised once the open steps and calls have ended, and after their successes; see `step_stop`."""
 CURRENT_RULES = 6

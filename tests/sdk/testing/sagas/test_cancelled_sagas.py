@@ -180,7 +180,7 @@ async def test_sagas_that_are_opened_during_cleanup_succeed(replay):
             await later.commit(do, "close")
 
     assert await outcome(code, "charge 1", replay=replay) is None
-    assert world.ledger == ["charge 1", "apologize", "charge fee", "refund 1", "close"]
+    assert world.ledger == ["charge 1", "apologize", "charge fee", "refund fee", "refund 1", "close"]
 
 
 async def test_a_second_cancellation_reaches_a_saga_of_the_cleanup():

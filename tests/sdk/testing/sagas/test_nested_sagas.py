@@ -8,7 +8,8 @@ from contextlib import suppress
 import pytest
 
 from holdfast import Context, Service, TerminalError, saga
-from holdfast._handler.features.sagas import statement
+from holdfast._handler.journal import journal
+from holdfast._handler.journal.rules import NESTING_RULES, rules_field
 from holdfast.testing import Engine
 
 shop = Service("shop")
@@ -18,7 +19,12 @@ world: list[str] = []
 @pytest.fixture(autouse=True)
 def reset_world() -> None:
     world.clear()
-    statement._warn_of_nesting.cache_clear()
+
+
+@pytest.fixture
+def earlier_rules(monkeypatch) -> None:
+    monkeypatch.setattr(journal, "CURRENT_RULES", NESTING_RULES - 1)
+    monkeypatch.setattr(journal, "RULES_FIELD", rules_field(NESTING_RULES - 1))
 
 
 async def do(what: str) -> None:
@@ -44,20 +50,100 @@ async def order(ctx: Context, undo_with_outer: bool | None, payment_fails: bool 
 
 
 @pytest.mark.parametrize("undo_with_outer", [True, False, None])
-async def test_the_inner_saga_chooses_and_is_warned_if_it_does_not(undo_with_outer, caplog) -> None:
+async def test_an_inner_saga_is_undone_unless_it_is_independent(undo_with_outer, caplog) -> None:
+    async with Engine([shop]) as engine:
+        with pytest.raises(TerminalError, match="sold out"):
+            await engine.call(order, undo_with_outer)
+    assert world == ["charge", "recall", *([] if undo_with_outer is False else ["refund"]), "release"]
+    assert not [each for each in caplog.messages if "saga" in each]
+
+
+@pytest.mark.parametrize("undo_with_outer", [True, None])
+async def test_under_earlier_rules_an_inner_saga_is_final_by_default(undo_with_outer, earlier_rules) -> None:
     async with Engine([shop]) as engine:
         with pytest.raises(TerminalError, match="sold out"):
             await engine.call(order, undo_with_outer)
     assert world == ["charge", "recall", *(["refund"] if undo_with_outer else []), "release"]
-    warnings = [each for each in caplog.messages if "undo_with_outer" in each]
-    assert len(warnings) == (2 if undo_with_outer is None else 0), "when it succeeds, and when it is left standing"
-    assert all("in pay" in each for each in warnings)
+
+
+@shop.handler
+async def beside(ctx: Context, commits: bool, undo_with_outer: bool | None = None) -> None:
+    """The outer saga registers an undo, or commits, while the inner one is open in another task."""
+    with suppress(TerminalError):
+        async with saga(ctx) as steps:
+            payment = asyncio.create_task(pay(ctx, undo_with_outer, seconds=10))
+            await ctx.sleep(5)
+            if commits:
+                await steps.commit(do, "ship")
+            steps.undo(do, "recall")
+            await payment
+            raise TerminalError("sold out")
+
+
+@pytest.mark.parametrize(
+    ("commits", "expected"), [(False, ["charge", "recall", "refund"]), (True, ["charge", "ship", "recall"])]
+)
+async def test_inner_undos_count_as_if_the_outer_saga_had_registered_them(commits, expected) -> None:
+    async with Engine([shop]) as engine:
+        await engine.call(beside, commits)
+    assert world == expected
+
+
+async def test_under_earlier_rules_inner_undos_count_from_the_end_of_their_block(earlier_rules) -> None:
+    async with Engine([shop]) as engine:
+        await engine.call(beside, True, True)
+    assert world == ["charge", "ship", "refund", "recall"]
+
+
+@shop.handler
+def in_a_thread(ctx: Context, commits: bool) -> None:
+    with saga(ctx) as outer:
+        outer.undo(do, "release")
+        with saga(ctx) as inner:
+            inner.undo(do, "refund")
+            ctx.run(do, "charge").result()
+            if commits:
+                inner.commit(do, "ship").result()
+            inner.undo(do, "recall")
+        raise TerminalError("sold out")
+
+
+@pytest.mark.parametrize(
+    ("commits", "expected"), [(False, ["charge", "recall", "refund", "release"]), (True, ["charge", "ship", "recall"])]
+)
+async def test_a_def_handler_undoes_what_its_inner_saga_has_not_committed(commits, expected) -> None:
+    async with Engine([shop]) as engine:
+        with pytest.raises(TerminalError, match="sold out"):
+            await engine.call(in_a_thread, commits)
+    assert world == expected
+
+
+def book_hotel() -> None:
+    if "refund" not in world:
+        raise TerminalError("no rooms")
+
+
+@shop.handler
+async def trip(ctx: Context) -> None:
+    async with saga(ctx):
+        await pay(ctx, None)
+        await ctx.run(book_hotel)
+
+
+async def test_a_reset_repeats_the_work_of_an_inner_saga_that_was_undone() -> None:
+    async with Engine([shop]) as engine:
+        run = await engine.send(trip)
+        with pytest.raises(TerminalError, match="no rooms"):
+            await run.result()
+        await run.reset(force=True)  # The steps share no reference.
+        await run.result()
+    assert world == ["charge", "refund", "charge"]
 
 
 async def test_an_inner_saga_that_fails_is_undone_once() -> None:
     async with Engine([shop]) as engine:
         with pytest.raises(TerminalError, match="declined"):
-            await engine.call(order, True, True)
+            await engine.call(order, None, True)
     assert world == ["charge", "refund", "release"]
 
 
@@ -66,7 +152,7 @@ async def three_deep(ctx: Context, middle: bool, outlives_middle: bool) -> None:
     with suppress(TerminalError):
         async with saga(ctx):
             async with saga(ctx, undo_with_outer=middle):
-                payment = asyncio.create_task(pay(ctx, True, seconds=1))
+                payment = asyncio.create_task(pay(ctx, None, seconds=1))
                 if not outlives_middle:
                     await payment
             await payment
@@ -86,7 +172,7 @@ async def test_undos_pass_to_the_nearest_open_saga(middle, outlives_middle, undo
 async def left_over(ctx: Context) -> None:
     async def book() -> None:
         async with saga(ctx):
-            await pay(ctx, True)
+            await pay(ctx, None)
             await ctx.sleep(60)
 
     await asyncio.wait([asyncio.create_task(book())], timeout=5)
@@ -109,7 +195,7 @@ async def shielded(ctx: Context) -> None:
     with suppress(TimeoutError):
         async with saga(ctx) as steps:
             steps.undo(release_slowly)
-            await asyncio.wait_for(asyncio.shield(pay(ctx, True, seconds=5)), 1)
+            await asyncio.wait_for(asyncio.shield(pay(ctx, None, seconds=5)), 1)
 
 
 async def test_a_shielded_saga_that_succeeds_after_the_failure_is_undone_first() -> None:

@@ -13,11 +13,15 @@ A step, call or task belongs to the block in which it began, and to the blocks a
 
 from __future__ import annotations
 
+from bisect import insort
 from contextvars import ContextVar
 from enum import Enum, IntEnum, auto
 from functools import partial
+from itertools import count
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, cast
 
+from holdfast._handler.journal.rules import CURRENT_RULES, NESTING_RULES
 from holdfast._handler.runners.blocks import CURRENT_BLOCK, Block
 from holdfast.context import Future
 
@@ -51,6 +55,9 @@ TRANSITIONS: dict[SagaPhase, set[SagaPhase]] = {
     LEFT: set(),
 }
 
+_serials = count(1)
+"""Orders the undos and commits of all blocks. Only the order counts, which is the same in each replay."""
+
 
 class ActionKind(Enum):
     WORK = auto()
@@ -82,6 +89,8 @@ class Action(NamedTuple):
     """For an undo that `is_work` and was registered in its block: the number of commands that preceded it."""
     paired_step: UndoCondition | None = None
     """For an undo of `Saga.pair`: the step without whose commit it is skipped."""
+    serial: int = 0
+    """For an undo: its place among all undos and commits."""
 
     @property
     def is_work(self) -> bool:
@@ -130,8 +139,8 @@ class SagaBlock:
         """Whether the handler must not end before it does. That is also so while its commit runs."""
         self.steps_without_undo: dict[int, str] = {}
         """The names of the steps for which `claim_undo` found none, by completion id."""
-        self.left_standing: set[str] = set()
-        """The locations of inner sagas that succeeded without ``undo_with_outer``."""
+        self._rules = CURRENT_RULES
+        self._committed_serial = 0  # The place of its latest commit among the undos.
         self._unclaimed_undos = 0
         self._commits: list[BlockCommit] = []  # Those that may still run, including those of inner blocks.
 
@@ -154,9 +163,14 @@ class SagaBlock:
         return self.is_open or (self.outer is not None and self.outer.may_be_undone)
 
     @property
+    def passes_undos_on(self) -> bool:
+        """Whether the block around it takes over its undos when it succeeds."""
+        return self._rules >= NESTING_RULES if self.undo_with_outer is None else self.undo_with_outer
+
+    @property
     def would_drop_undos(self) -> bool:
         """Whether its success would make work final."""
-        is_passed_on = self.undo_with_outer and self.outer is not None and self.outer.may_be_undone
+        is_passed_on = self.passes_undos_on and self.outer is not None and self.outer.may_be_undone
         return bool(self.undos) and not is_passed_on
 
     def is_within(self, block: Block) -> bool:
@@ -172,9 +186,9 @@ class SagaBlock:
         assert phase in TRANSITIONS[self.phase], f"a saga went from {self.phase.name} to {phase.name}"
         self.phase = phase
 
-    def enter(self, outer: SagaBlock | None, *, task: int, position: int) -> None:
+    def enter(self, outer: SagaBlock | None, *, task: int, position: int, rules: int = CURRENT_RULES) -> None:
         self._move(OPEN)
-        self.outer, self.task, self.position = outer, task, position
+        self.outer, self.task, self.position, self._rules = outer, task, position, rules
 
     def succeed(self) -> list[Action]:
         """Return the undos that it gives up."""
@@ -210,17 +224,22 @@ class SagaBlock:
     # ---------------------------------------------------------------- undos
 
     def add_undo(self, undo: Action) -> None:
-        self.undos.append(undo)
+        self.undos.append(undo._replace(serial=next(_serials)))
         self.has_undos = True
         self._unclaimed_undos += undo.is_work
 
     def adopt_undos(self, undos: list[Action]) -> None:
-        """Take over the undos of an inner block that has succeeded."""
-        self.undos += undos
-        self.has_undos = True
+        """Take over the undos of an inner block that has succeeded, as if they had been registered here.
 
-    def note_left_standing(self, location: str) -> None:
-        self.left_standing.add(location)
+        The inner block may have run in another task, while this one got undos or committed.
+        """
+        if self._rules < NESTING_RULES:
+            self.undos += undos
+        else:
+            for undo in undos:
+                if undo.serial > self._committed_serial:
+                    insort(self.undos, undo, key=attrgetter("serial"))
+        self.has_undos |= bool(self.undos)
 
     def end_undo(self) -> None:
         assert self.phase is UNDOING, "only a failed block runs its undos"
@@ -262,7 +281,7 @@ class SagaBlock:
         if is_final:
             self.undos.clear()
             self._unclaimed_undos = 0
-            self.has_committed, self.position = True, position
+            self.has_committed, self.position, self._committed_serial = True, position, next(_serials)
         self.has_undos = bool(self.undos or self.running_commits())
 
 

@@ -9,7 +9,7 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
@@ -30,7 +30,6 @@ from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES, CURRENT_RULES,
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._handler.steps.model.options import take_options
-from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context, Future, StepOptions
 from holdfast.errors import Cancelled, TerminalError, UsageError
 from holdfast.handler import Handler
@@ -40,10 +39,6 @@ from holdfast_proto.system.asyncio_internals import anyio_shield
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-logger = SdkLogger()
-
-_NESTING_ADVICE = "Write saga(ctx, undo_with_outer=True) to undo it too, or False if this is intended"
 
 
 class _HasSagas(Protocol):
@@ -195,7 +190,8 @@ class SagaBase:
         if host is None:
             self._block.enter(SAGA_BLOCK.get(), task=0, position=0)
         else:
-            self._block.enter(SAGA_BLOCK.get(), task=host.runner.task_serial, position=host.journal.command_index)
+            task, journal = host.runner.task_serial, host.journal
+            self._block.enter(SAGA_BLOCK.get(), task=task, position=journal.command_index, rules=journal.rules)
             host.open_blocks.append(self._block)
         SAGA_BLOCK.set(self._block)
         self._outer_steps = STARTED_STEPS.get()
@@ -265,17 +261,11 @@ class SagaBase:
                 host.open_blocks.remove(block)
 
     def _succeed(self) -> None:
-        """Drop the undos, or pass them outwards. That is not the default, because the outer block may have its own undo
-        for the same work, which would then be undone twice."""
+        """Pass the undos to the nearest open block around this one, or drop them."""
         undos = self._block.succeed()
         outer = next((each for each in self._block.outwards() if each.is_open), None)
-        if outer is None or not undos:
-            return
-        if self._block.undo_with_outer:
+        if outer is not None and self._block.passes_undos_on:
             outer.adopt_undos(undos)
-        elif self._block.undo_with_outer is None:
-            outer.note_left_standing(location := caller())
-            _warn_of_nesting(location)
 
     def _hand_steps_outwards(self) -> None:
         if self._outer_steps is not None:
@@ -306,10 +296,6 @@ class SagaBase:
         self._block.fail()
         stopper = BlockStopper(host.core, self._block, self._started_steps)
         yield from self._stop(host, stopper, error)
-        for location in sorted(self._block.left_standing):
-            log.warning(
-                "the saga in %s is not undone, although the saga around it has failed. %s", location, _NESTING_ADVICE
-            )
         if stopper.has_left_steps or stopper.has_left_threads:
             host.core.invocation.add_standing_work(StandingWork.ABANDONED_STEP)
         failures = [THREAD_MAY_ACT] if stopper.has_left_threads else []
@@ -429,12 +415,6 @@ class SagaBase:
                 runner.wait_shielded(cast("BlockingFuture[Any]", future))
             except Cancelled as cancelled:
                 self._interruption = cancelled
-
-
-@cache
-def _warn_of_nesting(location: str) -> None:
-    """Warn once for each location, and before anything fails, so that the first test shows it."""
-    logger.warning("the saga in %s will not be undone if the saga around it fails. %s", location, _NESTING_ADVICE)
 
 
 def _is_due(undo: Action) -> Generator[Future[Any], None, bool]:

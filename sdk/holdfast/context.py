@@ -213,8 +213,8 @@ class ExecutionOptions(TypedDict, total=False):
     `holdfast.record_progress` or `holdfast.emit`.
     """
     at_most_once: bool
-    """Whether the function must never be called twice. Any exception then fails the step, and after a crash or a
-    timeout it fails with `OutcomeUnknown`.
+    """Whether the function must never be called twice. The step then raises `OutcomeUnknown` after a crash, a timeout,
+    or any exception that is neither a `TerminalError` nor declared with ``raises``.
 
     Such a step takes one more round trip to the node. If that node fails, the step keeps running and delivers its
     result.

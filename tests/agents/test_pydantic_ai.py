@@ -39,7 +39,17 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 
-from holdfast import Context, DefinitionError, Limit, RetryableError, RetryPolicy, Rewind, Service, TerminalError
+from holdfast import (
+    Context,
+    DefinitionError,
+    Limit,
+    OutcomeUnknown,
+    RetryableError,
+    RetryPolicy,
+    Rewind,
+    Service,
+    TerminalError,
+)
 from holdfast._handler.checks.abandoned_generators import _report_once
 from holdfast.adapters import current_context
 from holdfast.agents import AgentItem, ApprovalPending, Decision, Text, ToolEnded, ToolStarted
@@ -234,7 +244,7 @@ async def test_a_hook_cannot_repeat_a_failed_call_of_an_at_most_once_tool(provid
 
     class Retry(AbstractCapability):
         async def wrap_tool_execute(self, ctx, *, args, handler, **_):
-            with suppress(TerminalError):
+            with suppress(OutcomeUnknown):
                 return await handler(args)
             return await handler(args)
 

@@ -9,7 +9,7 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
 
 from holdfast._values.json import format_type
-from holdfast.errors import InvalidValue, TerminalError
+from holdfast.errors import FinalError, InvalidValue
 from holdfast.retry_policy import to_ms
 from holdfast_proto.features.gathering import BATCH_BYTES_MAX, BATCH_SIZE_MAX, GatherOptions
 
@@ -83,7 +83,7 @@ def _element(hint: Any, requirement: str) -> Any:
 def _without_errors(hint: Any) -> Any:
     """Remove the errors from the type of an item's result, as in ``int | TerminalError``."""
     members: tuple[Any, ...] = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
-    values = [each for each in members if TerminalError not in getattr(each, "__mro__", ())]
+    values = [each for each in members if FinalError not in getattr(each, "__mro__", ())]
     if len(values) == len(members):
         return hint
     return reduce(_either, values) if values else NoneType

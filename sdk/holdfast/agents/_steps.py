@@ -23,6 +23,7 @@ from holdfast import (
     Context,
     ExceptionType,
     Limit,
+    OutcomeUnknown,
     RetryPolicy,
     TerminalError,
     set_step_details,
@@ -162,7 +163,7 @@ class AgentSteps:
                 result = await call()
             except Exception as error:
                 classified = classify_provider_error(error, is_from_model=state.has_asked)
-                if isinstance(classified, TerminalError):
+                if isinstance(classified, TerminalError | OutcomeUnknown):
                     _UNKNOWN_FAILURES.forget(key)
                 elif state.has_asked and not (retry is not None and retry.ends):
                     _UNKNOWN_FAILURES.count(key, name, error)
@@ -200,7 +201,7 @@ class AgentSteps:
             self._open_calls += 1
             try:
                 return await self.tool_step(tool, identity, call, raises=raises, function=function)
-            except TerminalError as error:
+            except (TerminalError, OutcomeUnknown) as error:
                 if self._open_calls > 1 and not isinstance(error, Cancelled) and not began_on_earlier_sdk(ENDING_RULES):
                     # The framework will drop the parallel calls, even those whose results are only being recorded.
                     # Results arrive in order, so it gets all of those before this step ends.
@@ -264,7 +265,7 @@ class AgentSteps:
             raise repetition_refused(name)
         try:
             return await _until_cancelled(self.ctx.step(**options)(_as_bytes(run)))
-        except TerminalError:
+        except (TerminalError, OutcomeUnknown):
             self._spent.add(identity)
             raise
 
@@ -289,7 +290,7 @@ class AgentSteps:
         await self.ctx.emit(ToolStarted(call_id, tool, shown_arguments(arguments)))
         try:
             yield
-        except TerminalError:
+        except (TerminalError, OutcomeUnknown):
             await self.ctx.emit(ToolEnded(call_id, tool, failed=True))
             raise
         await self.ctx.emit(ToolEnded(call_id, tool))

@@ -264,6 +264,7 @@ WAITING_CHANGES = (
     "A run of any length can be reset, or restarted from an entry, and lists all its unconsumed messages.",
     "The next run on a key or a schedule waits for a thread that a timed-out or abandoned step has left running.",
     "A cancellation waits for running steps and calls, lets their successes count, and spares running cleanup.",
+    "`except TerminalError` does not catch the unknown outcome of a step or a commit.",
     "A reset that would repeat a step which began and has no outcome needs force.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""

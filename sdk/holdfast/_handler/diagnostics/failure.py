@@ -15,7 +15,7 @@ from difflib import get_close_matches
 from types import CodeType, TracebackType
 from typing import Any, cast
 
-from holdfast._calls.wire import cause_of_group, format_error, terminal_cause, utf8_safe
+from holdfast._calls.wire import cause_of_group, format_error, terminal_cause, unknown_first, utf8_safe
 from holdfast._handler.attempt.interception import NO_LOOP_IN_THREAD
 from holdfast._handler.attempt.newer_fields import ForeignValue
 from holdfast._handler.diagnostics.location import UNKNOWN_LOCATION, raise_location, raised_by_sdk
@@ -84,7 +84,7 @@ def final_cause(error: BaseException, rules: int) -> TerminalError | None:
         return _timed_out(error)
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)
-        terminal = cause_of_group([final_cause(member, rules) for member in group.exceptions])
+        terminal = cause_of_group([final_cause(member, rules) for member in unknown_first(group)])
     causes = causes_of(cast("Any", error))
     return terminal or next((terminal_cause(each) for each in causes if isinstance(each, Cancelled)), None)
 

@@ -34,7 +34,7 @@ from holdfast._handler.journal.rules import REFERENCE_RULES
 from holdfast._handler.runners.runner import Outcome
 from holdfast._handler.sameness.marks import references_in
 from holdfast._handler.steps.model.issuer import IssueCommand, NewStep
-from holdfast.errors import InvalidValue, TerminalError, UsageError
+from holdfast.errors import FinalError, InvalidValue, TerminalError, UsageError
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.features.gathering import Item, ItemFailure, ItemResult, pack, unpack_items
@@ -77,7 +77,7 @@ class Batch:
         results = _results_of(core.definition.path, len(self._seeds) or 1, value)
         if self._seeds:
             return _pack_fitting(core.journal, [_item_result(result, write) for result in results])
-        if isinstance(results[0], TerminalError):
+        if isinstance(results[0], FinalError):
             raise results[0]
         return write(results[0])
 
@@ -190,7 +190,7 @@ def _pack_fitting(journal: Journal, results: list[ItemResult]) -> bytes:
 
 
 def _item_result(result: Any, write: Callable[[Any], bytes]) -> ItemResult:
-    if not isinstance(result, TerminalError):
+    if not isinstance(result, FinalError):
         try:
             return write(result)
         except TerminalError as error:

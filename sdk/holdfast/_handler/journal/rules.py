@@ -73,6 +73,8 @@ UNLIMITED_WAITS_RULES = 6
 """An invocation may have any number of open waits for one key of an event."""
 ARGUMENT_RULES = 6
 """A step's mark, and its references, cover the small arguments beside a large one; see `sameness.marks`."""
+UNKNOWN_RULES = 6
+"""`OutcomeUnknown` is no TerminalError. An at-most-once step raises it for any unforeseen failure."""
 WORKFLOW_RUN_RULES = 6
 """A call or a send says whether it starts a workflow's run."""
 NESTING_RULES = 6

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from holdfast import Cancelled, NotDurable, TerminalError, UsageError
+from holdfast import Cancelled, NotDurable, OutcomeUnknown, TerminalError, UsageError
 from holdfast.adapters import FrameworkRun
 
 ENDING_RULES = 5
@@ -25,7 +25,7 @@ class FailureLatch:
     @property
     def is_terminal(self) -> bool:
         """Whether the run has failed in a way that each replay repeats."""
-        return isinstance(self._failure, TerminalError)
+        return isinstance(self._failure, TerminalError | OutcomeUnknown)
 
     def check(self) -> None:
         if self._failure is not None:

@@ -20,7 +20,7 @@ from langgraph.checkpoint.base import (
     CheckpointTuple,
 )
 
-from holdfast import RetryableError, TerminalError
+from holdfast import OutcomeUnknown, RetryableError, TerminalError
 from holdfast.adapters import increment_limits
 from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._recording.values import decode, encode
@@ -78,7 +78,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         try:
             with self._lock:
                 return self._step_context.copy().run(self._read().record)
-        except (TerminalError, RetryableError) as error:
+        except (TerminalError, OutcomeUnknown, RetryableError) as error:
             if not self._has_warned:
                 _logger.warning("after a failure, this step will repeat its further inner nodes and tools: %s", error)
             self._has_warned = True

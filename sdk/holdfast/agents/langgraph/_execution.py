@@ -38,7 +38,7 @@ from langgraph.runtime import Runtime
 from pydantic import BaseModel
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
+from holdfast import InvalidValue, NotDurable, OutcomeUnknown, RetryableError, TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._options import AgentOptions, is_handler_code
@@ -205,7 +205,7 @@ class Work:
             raise _Stopped(self.answers.objection_ignored())
 
     def _is_terminal(self, error: Exception) -> bool:
-        if isinstance(error, TerminalError | RetryableError | UsageError | InvalidValue):
+        if isinstance(error, TerminalError | OutcomeUnknown | RetryableError | UsageError | InvalidValue):
             return False
         if self.policy.retries:
             return not self.policy.covers(error)

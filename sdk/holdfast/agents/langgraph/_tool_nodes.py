@@ -38,7 +38,7 @@ from langgraph.errors import GraphBubbleUp
 from langgraph.prebuilt import ToolNode
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import Cancelled, TerminalError, UsageError
+from holdfast import Cancelled, OutcomeUnknown, TerminalError, UsageError
 from holdfast.adapters import is_in_step
 from holdfast.agents._turns.unanswered import lacks_results, note_result
 from holdfast.agents.langgraph._arguments import Arguments
@@ -114,7 +114,7 @@ class ToolSteps:
 
             try:
                 return await private.with_tool_calls(guarded, run_call).ainvoke(value, config)
-            except TerminalError as error:
+            except (TerminalError, OutcomeUnknown) as error:
                 if self.catches and not isinstance(error, Cancelled):  # The run goes on, so no call may be abandoned.
                     await asyncio.gather(*tasks, return_exceptions=True)
                 raise

@@ -16,6 +16,7 @@ from holdfast import (
     Context,
     Limit,
     ObjectContext,
+    OutcomeUnknown,
     RetryPolicy,
     Service,
     TerminalError,
@@ -198,7 +199,7 @@ class App:
             case s.Guarded(operations, cleanup):
                 try:
                     await self._run_all(ctx, place, operations)
-                except TerminalError:
+                except (TerminalError, OutcomeUnknown):
                     self._use(place.call, "cleanups")
                     await self._run_all(ctx, place.at(CLEANUP), cleanup)
                     raise
@@ -249,7 +250,7 @@ class App:
             case s.Guarded(operations, cleanup):
                 try:
                     self._run_all_in_thread(ctx, place, operations)
-                except TerminalError:
+                except (TerminalError, OutcomeUnknown):
                     self._use(place.call, "cleanups")
                     self._run_all_in_thread(ctx, place.at(CLEANUP), cleanup)
                     raise

@@ -17,6 +17,7 @@ from holdfast import (
     Cancelled,
     Context,
     ExceptionType,
+    OutcomeUnknown,
     RetryableError,
     RetryPolicy,
     Service,
@@ -77,7 +78,7 @@ async def caught(step, **options):
     async def handler(ctx: Context) -> None:
         try:
             await ctx.step(**options)(step)
-        except TerminalError as error:
+        except (TerminalError, OutcomeUnknown) as error:
             seen.append(error)
         await ctx.sleep(1)
 

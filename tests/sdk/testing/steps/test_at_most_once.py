@@ -39,13 +39,13 @@ def serving(function, plain_handler=False, **step):
     async def pay(ctx: Context) -> str:
         try:
             return await ctx.step(at_most_once=True, **step)(function)
-        except TerminalError as error:
+        except (TerminalError, OutcomeUnknown) as error:
             return f"{type(error).__name__}: {error}"
 
     def pay_in_thread(ctx: Context) -> str:
         try:
             return ctx.step(at_most_once=True, **step)(function).result()
-        except TerminalError as error:
+        except (TerminalError, OutcomeUnknown) as error:
             return f"{type(error).__name__}: {error}"
 
     return service, service.handler(name="pay", journal_retention="1d")(pay_in_thread if plain_handler else pay)
@@ -134,13 +134,13 @@ async def test_a_step_that_is_queued_under_a_limit_has_not_started() -> None:
 @pytest.mark.parametrize(
     ("error", "step", "expected"),
     [
-        (ConnectionError("reset"), {}, "TerminalError: step 'transfer' failed with ConnectionError: reset"),
+        (ConnectionError("reset"), {}, "OutcomeUnknown: step 'transfer' failed with ConnectionError: reset"),
         (ConnectionError("reset"), {"raises": ConnectionError}, "ConnectionError: reset"),
-        (RetryableError("busy", after=1), {}, "TerminalError: step 'transfer' failed with RetryableError: busy"),
-        (RetryableError("busy", pause=True), {}, "TerminalError: step 'transfer' failed with RetryableError: busy"),
+        (RetryableError("busy", after=1), {}, "OutcomeUnknown: step 'transfer' failed with RetryableError: busy"),
+        (RetryableError("busy", pause=True), {}, "OutcomeUnknown: step 'transfer' failed with RetryableError: busy"),
         (TerminalError("no money"), {}, "TerminalError: no money"),
         (OutcomeUnknown("no answer"), {}, "OutcomeUnknown: no answer"),
-        (None, {"type": int}, "TerminalError: result of step 'transfer' can't be serialised"),
+        (None, {"type": int}, "OutcomeUnknown: result of step 'transfer' can't be serialised"),
     ],
 )
 async def test_no_failure_is_retried(error, step, expected) -> None:
@@ -217,7 +217,7 @@ async def test_an_error_in_a_generator_is_retried_only_before_the_function(fails
     service, pay = serving(awaiting if is_async else blocking)
     async with Engine([service], interceptors=interceptors) as engine:
         result = await engine.call(pay)
-    assert result.startswith("paid" if fails_in == "opening" else "TerminalError")
+    assert result.startswith("paid" if fails_in == "opening" else "OutcomeUnknown")
     assert events.count("function") == 1
 
 

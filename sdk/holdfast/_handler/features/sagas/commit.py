@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextvars import copy_context
+from functools import partial
 from typing import Any, cast
 
 from holdfast._calls.wire import decode_none, from_failure
@@ -19,7 +20,7 @@ from holdfast._handler.runners.async_runner import AsyncRunner, GuardedFuture
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall
 from holdfast._handler.runners.runner import DurableFuture
-from holdfast._handler.steps.model.at_most_once import failure_decoder, is_unknown
+from holdfast._handler.steps.model.at_most_once import decode_failure, is_unknown
 from holdfast.context import Future
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.endings import StandingWork
@@ -58,7 +59,7 @@ class Commit:
         variables.run(IS_COMMIT.set, True)
         with journal.annotated(_COMMIT_FIELDS):
             work = cast("DurableFuture[Any]", variables.run(start))
-        work.decode_failure = failure_decoder(work.decode_failure)
+        work.decode_failure = partial(decode_failure, work.decode_failure, journal.rules, True)
         [(number, waiter)] = [
             (number, waiter)
             for number in range(first, journal.last_completion_id + 1)

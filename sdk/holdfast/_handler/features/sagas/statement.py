@@ -13,7 +13,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypeVar, Unpack, cast, overload
 
-from holdfast._calls.wire import decode_none, format_error
+from holdfast._calls.wire import decode_none, format_error, has_unknown_outcome
 from holdfast._handler.attempt.invocation import current
 from holdfast._handler.capacity.threads import describe
 from holdfast._handler.diagnostics.failure import causes_of, final_cause
@@ -31,7 +31,7 @@ from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.runners.thread_runner import BlockingFuture, ThreadRunner
 from holdfast._handler.steps.model.options import take_options
 from holdfast.context import Context, Future, StepOptions
-from holdfast.errors import Cancelled, TerminalError, UsageError
+from holdfast.errors import Cancelled, FinalError, OutcomeUnknown, TerminalError, UsageError
 from holdfast.handler import Handler
 from holdfast_proto.features.endings import STEP_MAY_ACT, UNDO_FAILED, StandingWork
 from holdfast_proto.protocol_pb2 import IssuedAt, Undo
@@ -353,7 +353,7 @@ class SagaBase:
                     future.result()
             except Cancelled:
                 continue  # Under `FUTURE_RULES` a cancellation interrupts a compensation, which then runs again.
-            except TerminalError as problem:
+            except FinalError as problem:
                 failures.append(f"{undo.name}: {problem.message}")
                 if host is not None:
                     host.core.invocation.add_standing_work(StandingWork.FAILED_UNDO)
@@ -484,12 +484,13 @@ def _report_step_without_undo(host: AttemptSagas, name: str, error: BaseExceptio
 def _raise_failures(
     failures: list[str], error: BaseException, rules: int, cancellation: Cancelled | None = None
 ) -> None:
-    """Raise TerminalError if a compensation failed, because that needs a person's attention."""
+    """Raise if a compensation failed, because that needs a person's attention. An unknown outcome stays one."""
     if failures:
         cause = final_cause(error, rules) or cancellation
         if cause is None:
             cause = Cancelled() if isinstance(error, asyncio.CancelledError) else TerminalError(format_error(error))
-        raise TerminalError(f"{cause.message}; {UNDO_FAILED}: {'; '.join(failures)}", code=cause.code) from error
+        kind = OutcomeUnknown if has_unknown_outcome(error) else TerminalError
+        raise kind(f"{cause.message}; {UNDO_FAILED}: {'; '.join(failures)}", code=cause.code) from error
 
 
 def _is_final(error: BaseException, rules: int) -> bool:

@@ -51,7 +51,16 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._values.mode import Mode, in_mode
 from holdfast.codec import CODED_HEADER
 from holdfast.context import Context
-from holdfast.errors import Cancelled, InvalidValue, NotDurable, RetryableError, TerminalError, UsageError, text_of
+from holdfast.errors import (
+    Cancelled,
+    FinalError,
+    InvalidValue,
+    NotDurable,
+    RetryableError,
+    TerminalError,
+    UsageError,
+    text_of,
+)
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.http_callers import is_from_http
@@ -382,7 +391,7 @@ class Updates:
         self._journal.leave()  # A replay skips the validator, so it must not issue commands.
         try:
             verdict = validator()
-        except TerminalError as error:
+        except FinalError as error:
             raise _Rejected(wire.to_failure(error)) from None
         except NotDurable:
             raise

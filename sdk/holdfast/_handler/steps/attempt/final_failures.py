@@ -49,7 +49,7 @@ def after_only_execution(step: Step, error: BaseException, owner: StepOwner) -> 
         return _expected(step, terminal, error)
     if step.policy.raises is not None and error in step.policy.raises:
         return _declared(step, error, owner)
-    return _give_up(step, _failed_with(step, error), error, owner)
+    return _give_up(step, at_most_once.unknown_if_only_execution(step, _failed_with(step, error)), error, owner)
 
 
 def unknown_outcome(step: Step, reason: str, cause: BaseException | None = None) -> TerminalError:

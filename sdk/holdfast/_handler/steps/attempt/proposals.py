@@ -80,7 +80,7 @@ class ProposalWriter:
                 proposal = _with_details(proposal, step, "", self._frame_bytes_max)
             self._owner.out.encode_ahead(proposal)
         except Exception as error:  # noqa: BLE001 - serdes, validators, lazy fields and codecs may raise anything
-            return _report_unstorable(step, error)
+            return at_most_once.unknown_if_only_execution(step, _report_unstorable(step, error))
         if (size := len(content)) > LARGE_VALUE_BYTES:
             what = f"the result of step {step.name!r}"
             warn_of_large_value(self._owner.definition.path, what, size, self._value_bytes_max, step.name)
@@ -110,6 +110,8 @@ def _failure_frame(step: Step, failure: TerminalError, raised: BaseException | N
         room -= _RECORD_GROWTH * sum(record.ByteSize() for record in records)
     if (size := proposal.ByteSize()) > room:
         refusal = too_large(f"the error of step {step.name!r}", size, frame_bytes_max, step.invocation.rules)
+        if at_most_once.is_unknown(failure):
+            refusal = at_most_once.unknown_if_only_execution(step, refusal)
         proposal.failure.CopyFrom(wire.to_failure(refusal))
     return encode_frame(MessageType.PROPOSE_RUN_COMPLETION, proposal.SerializeToString())
 
@@ -181,7 +183,7 @@ def _report_unstorable(step: Step, error: Exception) -> TerminalError:
     if report_failed_job(step.invocation, failure, cause=error, remedy=remedy):
         return failure
     logger.error(
-        "%s (%s): %s.%s The function has run and is not retried; the handler gets a TerminalError",
+        "%s (%s): %s.%s The function has run and is not retried; the step fails",
         step.invocation.path,
         step.invocation.id,
         failure.message.rstrip("."),

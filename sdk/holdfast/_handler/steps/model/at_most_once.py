@@ -10,8 +10,9 @@ import secrets
 from collections.abc import Callable
 
 from holdfast._calls import wire
+from holdfast._handler.journal.rules import UNKNOWN_RULES
 from holdfast._handler.steps.model.step import Step
-from holdfast.errors import OutcomeUnknown, TerminalError
+from holdfast.errors import TERMINAL_CODE, OutcomeUnknown, TerminalError, terminal_unknown
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType, encode_frame
@@ -44,8 +45,8 @@ def token_withdrawal_frame(step: Step) -> bytes:
     return encode_frame(MessageType.STEP_START, message.SerializeToString())
 
 
-def unknown_outcome(step: Step, reason: str) -> OutcomeUnknown:
-    return OutcomeUnknown(f"the outcome of step {step.name!r} is unknown: {reason}, and it runs at most once")
+def unknown_outcome(step: Step, reason: str) -> TerminalError:
+    return _unknown(f"the outcome of step {step.name!r} is unknown: {reason}, and it runs at most once")
 
 
 def is_unknown(failure: TerminalError) -> bool:
@@ -56,18 +57,30 @@ def unknown_if_commit(step: Step, failure: TerminalError) -> TerminalError:
     """Return the error for a step that fails although it may have acted. A saga must not undo its block for that."""
     if not step.is_commit:
         return failure
-    return OutcomeUnknown(f"{failure.message}; it may have acted, so its saga is not undone", code=failure.code)
+    return _unknown(f"{failure.message}; it may have acted, so its saga is not undone", failure.code)
 
 
-def failure_decoder(other: Callable[[pb.Failure], Exception]) -> Callable[[pb.Failure], Exception]:
-    """Return the decoder for the failures of such a step. ``other`` decodes the exceptions that it declares."""
+def unknown_if_only_execution(step: Step, failure: TerminalError) -> TerminalError:
+    """Return the error for a step whose function was called, and that fails in an unforeseen way."""
+    if not step.policy.at_most_once or step.invocation.rules < UNKNOWN_RULES:
+        return failure
+    return _unknown(failure.message, failure.code)
 
-    def decode(failure: pb.Failure) -> Exception:
-        terminal, rebuilt = wire.from_failure(failure), other(failure)
-        if isinstance(rebuilt, OutcomeUnknown) or not is_unknown(terminal):
-            return rebuilt
+
+def _unknown(message: str, code: int = TERMINAL_CODE) -> TerminalError:
+    return terminal_unknown(OutcomeUnknown(message, code=code))
+
+
+def decode_failure(
+    rebuild: Callable[[pb.Failure], Exception], rules: int, is_once_or_commit: bool, failure: pb.Failure
+) -> Exception:
+    """Return what a step or a commit raises for its failure. ``rebuild`` decodes the exceptions that it declares.
+
+    Under earlier rules an unknown outcome is also a TerminalError, and other steps raise it only by its recorded class.
+    """
+    error, is_current = rebuild(failure), rules >= UNKNOWN_RULES
+    is_read = (is_current or is_once_or_commit) and not isinstance(error, OutcomeUnknown)
+    if is_read and is_unknown(terminal := wire.from_failure(failure)):
         error = OutcomeUnknown(terminal.message, code=terminal.code)
         error.metadata = terminal.metadata
-        return error
-
-    return decode
+    return terminal_unknown(error) if isinstance(error, OutcomeUnknown) and not is_current else error

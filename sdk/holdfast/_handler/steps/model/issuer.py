@@ -28,6 +28,7 @@ from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.framework_runs import FRAMEWORK_RUN
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.sameness.marks import arguments_field, identity_field
+from holdfast._handler.steps.model.at_most_once import decode_failure
 from holdfast._handler.steps.model.options import COMMON_OPTIONS, failure_options, policy_of
 from holdfast._handler.steps.model.references import StepOrigin, recorded_task, task_field
 from holdfast._handler.steps.model.step import DEFAULT_POLICY, Step, StepKind, kind_of, refusing
@@ -149,7 +150,8 @@ class StepIssuer(msgspec.Struct, eq=False):
         recorded = issue(new)
 
         future = self._runner.future(kind.decode)
-        future.decode_failure = rebuild_terminal_error if failures is None else failures.decode
+        rebuild = rebuild_terminal_error if failures is None else failures.decode
+        future.decode_failure = partial(decode_failure, rebuild, journal.rules, fields is _AT_MOST_ONCE)
         future.is_step, future.step_id = True, number
         if task or after:
             future.task, future.is_wait = self._runner.task_serial, bool(after)

@@ -13,7 +13,6 @@ import msgspec
 from holdfast._handler.attempt.invocation import outside_replay
 from holdfast._handler.capacity.threads import describe
 from holdfast._handler.diagnostics.location import caller
-from holdfast._handler.steps.model.at_most_once import failure_decoder
 from holdfast._handler.steps.model.retry_after import from_response
 from holdfast._handler.steps.model.step import StepPolicy
 from holdfast._handler.steps.results.exceptions import DeclaredExceptions, declared_exceptions, rebuild_terminal_error
@@ -93,7 +92,7 @@ class FailureOptions(msgspec.Struct, frozen=True):
     timeout_seconds: float | None
     heartbeat_seconds: float | None
     raises: DeclaredExceptions | None
-    decode: Callable[[pb.Failure], Exception]  # replaces the future's `decode_failure`
+    decode: Callable[[pb.Failure], Exception]  # rebuilds the step's exception
 
 
 def failure_options(options: StepOptions) -> FailureOptions:
@@ -106,8 +105,6 @@ def failure_options(options: StepOptions) -> FailureOptions:
         raise ValueError("heartbeat_timeout must be above zero; leave it out for a step that may be silent")
     raises = declared_exceptions(options) if "raises" in options or "retry_if" in options else None
     decode: Callable[[pb.Failure], Exception] = rebuild_terminal_error if raises is None else raises.rebuild
-    if options.get("at_most_once"):
-        decode = failure_decoder(decode)
     return FailureOptions(timeout_seconds, heartbeat_seconds, raises, decode)
 
 

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.abandoned_threads import THREAD_WAIT_SECONDS_MAX
-from holdfast.errors import RetryableError, TerminalError
+from holdfast.errors import FinalError, RetryableError
 from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast_proto import endpoint_pb2 as ep
 
@@ -71,7 +71,7 @@ def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int, hard_limit
     policy, retry, elapsed_ms = step.policy, step.retry, step.total_elapsed_ms(now_ms)
     if step.is_stopping or step.is_of_failed_run:  # Whatever has asked it to stop waits for it anyway.
         return THREAD_WAIT_SECONDS_MAX
-    if policy.at_most_once or step.is_settled or isinstance(error, TerminalError):
+    if policy.at_most_once or step.is_settled or isinstance(error, FinalError):
         return 0
     if not step.context.get(IS_REPEATED_AFTER_TIMEOUT) and is_final(step, error):
         return 0

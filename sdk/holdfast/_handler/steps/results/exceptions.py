@@ -5,9 +5,9 @@ the original object, only what is rebuilt from that entry, so the first run and 
 
 A recorded name only selects among the classes that the running code declares. Nothing is imported, and no constructor
 is called. An undeclared subclass arrives as its nearest declared base. A step without ``raises`` implicitly declares
-the subclasses of TerminalError that the process has loaded: a handler can name no others in an ``except`` clause.
+the subclasses of FinalError that the process has loaded: a handler can name no others in an ``except`` clause.
 
-The rebuilt exception is also a TerminalError, so sagas, exception groups and the end of a handler need no special case.
+The rebuilt exception is also a FinalError, so sagas, exception groups and the end of a handler need no special case.
 If its class is no longer declared, the handler gets the plain TerminalError. Should the handler then take another path
 than the recorded one, replay reports a journal mismatch.
 """
@@ -29,7 +29,17 @@ from holdfast._calls import wire
 from holdfast._handler.diagnostics.location import caller
 from holdfast._sdk_logger import SdkLogger
 from holdfast.context import StepOptions
-from holdfast.errors import Cancelled, InvalidValue, RebuiltException, TerminalError, UsageError, text_of
+from holdfast.errors import (
+    Cancelled,
+    FinalError,
+    InvalidValue,
+    OutcomeUnknown,
+    RebuiltException,
+    TerminalError,
+    UnknownFailure,
+    UsageError,
+    text_of,
+)
 from holdfast.exception_type import ExceptionType
 from holdfast_proto import protocol_pb2 as pb
 
@@ -169,16 +179,18 @@ def exception_metadata(
     if not kinds:
         return []
     if declared is not None:
-        _warn_of_undeclared(kinds[0].__qualname__)
+        if kinds[0] is not OutcomeUnknown:  # Its metadata is enough to rebuild it.
+            _warn_of_undeclared(kinds[0].__qualname__, isinstance(failure, OutcomeUnknown))
         return []
     return [DeclaredExceptions({kind: ExceptionType(kind) for kind in kinds}, None).record(failure, is_implicit=True)]
 
 
 @lru_cache(maxsize=CLASSES_MAX)
-def _warn_of_undeclared(name: str) -> None:
+def _warn_of_undeclared(name: str, is_unknown: bool) -> None:
     logger.warning(
-        "a step with `raises` raised %s, which is not listed there, so its handler gets a plain TerminalError",
+        "a step with `raises` raised %s, which is not listed there, so its handler gets a plain %s",
         name,
+        "OutcomeUnknown" if is_unknown else "TerminalError",
     )
 
 
@@ -187,7 +199,7 @@ def rebuild_terminal_error(failure: pb.Failure) -> Exception:
     terminal, record = wire.from_failure(failure), _record_in(failure)
     if record is None or not record.is_implicit:
         return terminal
-    loaded = list(_loaded_subclasses(TerminalError))
+    loaded = [*_loaded_subclasses(TerminalError), OutcomeUnknown, *_loaded_subclasses(OutcomeUnknown)]
     for module, name in record.classes:
         named = [kind for kind in loaded if kind.__qualname__ == name]
         if len(named) > 1:  # The module only breaks ties, so that a class may move.
@@ -205,20 +217,20 @@ def _record_in(failure: pb.Failure) -> _Record | None:
         raise InvalidValue("a step's recorded exception can't be read: is the app's codec missing?") from error
 
 
-def _is_own_terminal_class(kind: type) -> TypeGuard[type[TerminalError]]:
+def _is_own_terminal_class(kind: type) -> TypeGuard[type[FinalError]]:
     """A step that raises Cancelled has not been cancelled, so its handler must not catch that class."""
-    is_subclass = issubclass(kind, TerminalError) and kind is not TerminalError
-    return is_subclass and not issubclass(kind, Cancelled | RebuiltException)
+    is_subclass = issubclass(kind, FinalError) and kind not in (FinalError, TerminalError)
+    return is_subclass and not issubclass(kind, Cancelled | RebuiltException | UnknownFailure)
 
 
-def _loaded_subclasses(base: type[TerminalError]) -> Iterator[type[TerminalError]]:
+def _loaded_subclasses(base: type[FinalError]) -> Iterator[type[FinalError]]:
     for kind in base.__subclasses__():
         if _is_own_terminal_class(kind):
             yield kind
             yield from _loaded_subclasses(kind)
 
 
-def _common_subclass(namesakes: list[type[TerminalError]]) -> type[Exception] | None:
+def _common_subclass(namesakes: list[type[FinalError]]) -> type[Exception] | None:
     """Return a class that each of these catches. A class statement within a handler makes one for each attempt."""
     newest, *others = dict.fromkeys(reversed(namesakes))
     if others:
@@ -287,13 +299,13 @@ def _can_rebuild(kind: type[Exception]) -> bool:
 
 @lru_cache(maxsize=CLASSES_MAX)
 def _rebuilt_class(kind: type[Exception]) -> type[Any]:
-    """Return a class with the name of ``kind`` that inherits from it and from TerminalError. Raises TypeError."""
+    """Return a class with the name of ``kind`` that inherits from it and is a FinalError. Raises TypeError."""
     if issubclass(kind, RebuiltException):
         return kind
     bases: tuple[type, ...] = (kind, TerminalError)
     if issubclass(TerminalError, kind):
         bases = (TerminalError,)
-    elif issubclass(kind, TerminalError):
+    elif issubclass(kind, FinalError):
         bases = (kind,)
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
     return new_class(kind.__name__, (RebuiltException, *bases), exec_body=lambda body: body.update(names))
@@ -313,7 +325,7 @@ def _build(
 ) -> Exception:
     """Create the exception. Its own attributes take precedence over those of TerminalError with the same names."""
     error = _allocate(kind)
-    is_terminal = issubclass(kind, TerminalError)
+    is_terminal = issubclass(kind, FinalError)
     state: dict[str, Any] = error.__dict__
     state.update(_recorded_text=text, _omitted=omitted, _recorded_failure=None if is_terminal else terminal)
     state.update({name: getattr(terminal, name) for name in _TERMINAL_ATTRIBUTES if not hasattr(kind, name)})
@@ -331,8 +343,8 @@ def _attributes(error: BaseException) -> Iterator[tuple[str, Any]]:
     slots = (
         name for kind in type(error).__mro__ for name, each in vars(kind).items() if type(each) is MemberDescriptorType
     )
-    # A TerminalError's own attributes are in the failure already.
-    skipped = _TERMINAL_ATTRIBUTES if isinstance(error, TerminalError) else ()
+    # A FinalError's own attributes are in the failure already.
+    skipped = _TERMINAL_ATTRIBUTES if isinstance(error, FinalError) else ()
     for name in (*slots, *vars(error)):
         if not name.startswith("__") and name not in skipped and name not in RebuiltException.__annotations__:
             with suppress(AttributeError):  # an empty slot

@@ -2478,6 +2478,7 @@ class Notification(_message.Message):
     UPDATE_FIELD_NUMBER: _builtins.int
     STANDING_WORK_FIELD_NUMBER: _builtins.int
     FAILED_STEP_FIELD_NUMBER: _builtins.int
+    ENDING_FIELD_NUMBER: _builtins.int
     completion_id: _builtins.int
     signal_id: _builtins.int
     signal_name: _builtins.str
@@ -2492,6 +2493,8 @@ class Notification(_message.Message):
     """Holdfast extension: the callee's flags, as in OutputCommandMessage"""
     failed_step: _builtins.str
     """Holdfast extension: the step whose failure has ended the callee"""
+    ending: _builtins.int
+    """Holdfast extension: the node's `Ending` of a callee that a decision has ended"""
     @_builtins.property
     def void(self) -> Global___Void: ...
     @_builtins.property
@@ -2526,10 +2529,11 @@ class Notification(_message.Message):
         update: Global___UpdateRequest | None = ...,
         standing_work: _builtins.int | None = ...,
         failed_step: _builtins.str = ...,
+        ending: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work", "completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "standing_work", b"standing_work", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work", "completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "failed_step", b"failed_step", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "standing_work", b"standing_work", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work", "completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "ending", b"ending", "failed_step", b"failed_step", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "standing_work", b"standing_work", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__standing_work: _TypeAlias = _typing.Literal["standing_work"]  # noqa: Y015
     _WhichOneofArgType__standing_work: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work"]  # noqa: Y015

@@ -27,6 +27,7 @@ from holdfast_partition_processor.model.command import (
     Message,
     ResponseSink,
 )
+from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.features.schedule import RUN_ENDED
 from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.limits.gathering import Stamp
@@ -129,14 +130,16 @@ class ApplyContext:
         failure: Failure | None,
         standing_work: int | None = None,
         failed_step: str = "",
+        ending: Ending = Ending.UNRECORDED,
     ) -> None:
         """Send a result to the caller that ``sink`` names."""
         if sink.notification == RUN_ENDED:
             value = None  # A schedule needs only the failure, if any.
         if is_well_formed(sink):
             body = completion(sink.completion_id, value, failure)
-            if standing_work is not None or failed_step:
-                body += Notification(standing_work=standing_work, failed_step=failed_step).SerializeToString()
+            if standing_work is not None or failed_step or ending:
+                notes = Notification(standing_work=standing_work, failed_step=failed_step, ending=ending)
+                body += notes.SerializeToString()
             self.send(InvocationResponse(sink, body, standing_work or 0))
 
     def set_timer(self, due_ms: int, timer: bytes) -> None:

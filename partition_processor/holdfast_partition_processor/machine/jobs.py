@@ -135,7 +135,9 @@ def _carry_out(context: ApplyContext, command: c.RunJobItem) -> tuple[Outcome, s
         return Outcome.NOT_FOUND, ""
     if action is None:
         return (Outcome.CONFLICT, command.refusal) if command.refusal else (Outcome.NOT_FOUND, "")
-    if context.format >= HELD_PAUSES_FORMAT and (refusal := unselected_decision(row, command.statuses)):
+    runs_again = isinstance(action, c.ResetInvocation | c.RestartInvocation)
+    refusal = unselected_decision(row, command.statuses, runs_again=runs_again)
+    if context.format >= HELD_PAUSES_FORMAT and refusal:
         return Outcome.CONFLICT, refusal  # The decision was still on its way when the leader looked.
     if isinstance(action, c.ResetInvocation):
         action = replace(action, callees=replace(action.callees, statuses=command.statuses))

@@ -100,10 +100,14 @@ def _cost(result: SharedResult) -> int:
 
 def _respond(context: ApplyContext, result: SharedResult, recipients: Sequence[Recipient]) -> None:
     for sink, standing_work in recipients:
-        context.respond(sink, result.value, result.failure, standing_work, result.failed_step)
+        context.respond(sink, result.value, result.failure, standing_work, result.failed_step, result.ending)
 
 
 def _end_items(context: ApplyContext, result: SharedResult, items: Sequence[Member]) -> None:
     failure, standing = result.failure, result.standing_work
     for item in items:
-        context.send(GatheringVerdict(item.id, item.ticket, Verdict.END, failure=failure, standing_work=standing))
+        context.send(
+            GatheringVerdict(
+                item.id, item.ticket, Verdict.END, failure=failure, standing_work=standing, ending=result.ending
+            )
+        )

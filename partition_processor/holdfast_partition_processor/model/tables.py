@@ -117,6 +117,7 @@ from holdfast_partition_processor.model.command import (
     NotifySignal,
     ResponseSink,
 )
+from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.features.event import Cursor, KeptEvent, Publication, ReachedRun, Topic
 from holdfast_partition_processor.model.features.left_thread import LeftThread, ThreadWait
 from holdfast_partition_processor.model.features.schedule import Schedule
@@ -204,6 +205,7 @@ class SharedResult(msgspec.Struct, frozen=True, array_like=True):
     recipients: tuple[Recipient, ...] = ()
     items: tuple[Member, ...] = ()  # Instead of recipients, the calls of a failed batch.
     standing_work: int | None = None  # The flags of that batch's run.
+    ending: Ending = Ending.UNRECORDED  # The decision behind the failure, if there is one.
 
     @property
     def size(self) -> int:

@@ -21,8 +21,8 @@ DEADLINE_KEY = "deadline"
 """The metadata key that tells the failure of a passed deadline from others with its code. It holds the duration."""
 
 CANCELLED_MESSAGE, KILLED_MESSAGE = "cancelled", "killed"
-"""The messages, with the code 409, with which a node ends an invocation. Stored rows have no other mark of a kill or of
-a cancellation before the start, so the wording is fixed."""
+"""The messages, with the code 409, with which a node ends an invocation. Rows before format 8 have no other mark of
+a kill or of a cancellation before the start, so the wording is fixed."""
 
 UNDO_FAILED = "and this could not be undone"
 UNDO_UNFINISHED = "and its handler could not finish, so its work may not be undone"

@@ -514,8 +514,8 @@ async def test_a_cancelled_callee_is_reset_only_if_its_caller_has_cancelled_it(b
     async with bank.paying_only([("late", 2)]):
         await bank.paste("`holdfast invocations reset --service shop --handler hurried --status failed_by_error`")
     await bank.paste("`holdfast invocations reset --service shop --handler both --status failed_by_error`")
-    assert (await bank.reach("withdrawn", "cancelled")).status == "failed"
     await soon(lambda: ("refused withdrawn", 2) in bank.paid, "the other call is repaired")
+    assert (await bank.reach("withdrawn", "failed_by_error")).status == "failed"
     assert ("withdrawn", 2) not in bank.paid
 
 

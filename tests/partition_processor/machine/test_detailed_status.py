@@ -4,8 +4,12 @@ import pytest
 
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status, unselected_decision
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.cluster.release import HELD_PAUSES_FORMAT
+from holdfast_partition_processor.model.action import InvocationTimed
+from holdfast_partition_processor.model.cluster.release import ENDINGS_FORMAT, HELD_PAUSES_FORMAT, required_format
+from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.operations.job import AddJobItems, AdvanceJobPart, PartStage
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.journal.framing import MessageType
 from tests.partition_processor.machine.test_endings import DEADLINE, ID, RUN, Partition
 
 
@@ -65,3 +69,25 @@ def test_a_deadline_hides_no_cancellation(format, is_cancelled, expected):
     while not partition.row().failure:
         partition.fail(c.Unwind())
     assert (partition.row().failure.code, detailed_status(partition.row())) == (408, expected)
+
+
+@pytest.mark.parametrize(
+    ("format", "ending", "status"),
+    [
+        (ENDINGS_FORMAT - 1, Ending.UNRECORDED, "cancelled"),
+        (ENDINGS_FORMAT, Ending.CANCELLED_CALLEE, "failed_by_error"),
+    ],
+)
+def test_a_passed_on_cancellation_is_an_error_in_lists_and_metrics_once_the_upgrade_is_finished(format, ending, status):
+    partition = begun(format)
+    output = pb.OutputCommandMessage(failure=pb.Failure(code=409, message="cancelled")).SerializeToString()
+    frames = (c.StoredFrame(MessageType.OUTPUT, output), c.StoredFrame(MessageType.END, b""))
+    [timed] = [each for each in partition.apply(c.Effects(ID, 1, frames)) if isinstance(each, InvocationTimed)]
+    row = partition.row()
+    assert (row.ending, detailed_status(row), timed.is_withdrawn) == (ending, status, status == "cancelled")
+    assert not unselected_decision(row, [status]), "a purge skips nothing"
+
+
+def test_the_ending_of_a_batch_waits_for_a_partition_that_knows_it():
+    verdict = c.GatheringVerdict(ID, 1, c.Verdict.END, ending=Ending.CANCELLED)
+    assert required_format(verdict) == ENDINGS_FORMAT

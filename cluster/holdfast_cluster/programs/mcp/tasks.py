@@ -246,6 +246,8 @@ _STATUS_MESSAGES = {
 
 def was_cancelled(invocation: admin.Invocation) -> bool:
     """Return whether a kill or a cancellation has ended it. One that came too late to undo the work does not count."""
+    if invocation.detailed_status == "failed_by_error":  # It may have passed on the failure of a cancelled call.
+        return False
     has_given_way = invocation.cancelled_at_ms > 0 and not invocation.standing_work
     failure = invocation.failure
     return failure.code == CONFLICT and (has_given_way or failure.message in (CANCELLED_MESSAGE, KILLED_MESSAGE))

@@ -176,7 +176,9 @@ def answer(context: ApplyContext, row: Invocation, value: bytes | None, failure:
     context.storage.delete_group(t.BATCH_ITEMS, run)
     results = unpack_results(value or b"")
     if results is None or len(results) != len(members):
-        shared = t.SharedResult(failure=_shortened(context, failure or _NO_RESULTS), standing_work=standing)
+        shared = t.SharedResult(
+            failure=_shortened(context, failure or _NO_RESULTS), standing_work=standing, ending=row.ending.decision
+        )
         shared_results.fail_items(context, run, shared, members)
         return
     for member, result in zip(members, results, strict=True):

@@ -11,6 +11,7 @@ from holdfast_partition_processor.machine.gathering import members
 from holdfast_partition_processor.machine.invocation import lifecycle, signals
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.model.command import GatheringVerdict
+from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.limits.gathering import MemberPhase, Membership, Verdict
 
@@ -37,7 +38,14 @@ def apply_verdict(context: ApplyContext, command: GatheringVerdict) -> None:
             update.save(context, Status.SCHEDULED)
         case Verdict.END:
             value = None if command.failure else command.value
-            lifecycle.finish(context, update, value, command.failure, standing=command.standing_work)
+            lifecycle.finish(
+                context,
+                update,
+                value,
+                command.failure,
+                standing=command.standing_work,
+                reported=command.ending or Ending.ERROR,
+            )
         case Verdict.ALONE:
             update.row = update.row.with_extras(membership=None)
             lifecycle.enter(context, update)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
-from holdfast_partition_processor.machine.ending import failure_handler, left_calls, sharing, standing_work
+from holdfast_partition_processor.machine.ending import endings, failure_handler, left_calls, sharing, standing_work
 from holdfast_partition_processor.machine.events import topics, undelivered
 from holdfast_partition_processor.machine.invocation import access, lifecycle, owners, workflow_updates
 from holdfast_partition_processor.machine.invocation.queries import result_of
@@ -309,7 +309,8 @@ def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.Response
     if update.row.status is Status.COMPLETED:
         result = _result(context, update)
         standing = standing_work.for_sink(context, update.row, sink)
-        context.respond(sink, result.value, result.failure, standing, step_for_caller(context, update.row))
+        step, ending = step_for_caller(context, update.row), endings.for_caller(context, update.row)
+        context.respond(sink, result.value, result.failure, standing, step, ending)
         _note_failed_caller(context, update, sink)
     else:
         sharing.add_sink(context, update, sink)

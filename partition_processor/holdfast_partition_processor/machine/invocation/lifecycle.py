@@ -17,6 +17,7 @@ from holdfast_partition_processor.machine import shared_results
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import (
     cleanup,
+    endings,
     failure_handler,
     left_calls,
     left_threads,
@@ -78,6 +79,7 @@ from holdfast_partition_processor.model.command import (
     WithdrawAttempt,
 )
 from holdfast_partition_processor.model.failures import CANCELLED, KILLED
+from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.features.event import Origin
 from holdfast_partition_processor.model.features.stand_in import Phase
 from holdfast_partition_processor.model.ids import limit_id
@@ -561,8 +563,10 @@ def is_unseen(context: ApplyContext, row: Invocation, *, attempt_was_unsent: boo
     return not (row.has_reached_app or row.may_have_detached_steps)
 
 
-def _was_cancelled(row: Invocation, failure: Failure, *, by_end: bool) -> bool:
+def _was_cancelled(row: Invocation, failure: Failure, *, by_end: bool, reported: Ending) -> bool:
     """Tell a cancellation or a kill from a handler's own error with the same code."""
+    if row.ending and (by_end or reported):  # The node's own conflicts, as for an update of an ended run, count too.
+        return row.ending in (Ending.CANCELLED, Ending.KILLED)
     if row.was_cancel_requested:  # The handler may have wrapped the cancellation in an error of its own.
         return True
     return failure.code == CANCELLED.code and (not by_end or row.cancelled_ms > 0 or failure in (CANCELLED, KILLED))
@@ -577,11 +581,12 @@ def finish(
     by_end: bool = False,
     standing: int | None = None,
     attempt_was_unsent: bool = False,
+    reported: Ending = Ending.UNRECORDED,
 ) -> None:
     """Complete an invocation: deliver its result, release its permits and its object, and start its retention.
 
     ``by_end`` is true if the result comes from the handler's own End frame. ``standing`` has the flags of
-    `StandingWork` that come with the result.
+    `StandingWork` that come with the result. ``reported`` is the ending of the run whose result this one takes over.
     """
     was_unseen = not by_end and is_unseen(context, update.row, attempt_was_unsent=attempt_was_unsent)
     if update.row.extras is not None:
@@ -606,6 +611,8 @@ def finish(
         unread.promises_at_end(context, update, has_failed=failure is not None)
     if row.stop is not None and failure == CANCELLED:  # Other SDKs don't read the cause in the cancel signal.
         failure = row.stop.cause
+    if failure is not None:
+        row = endings.record(context, update, failure, by_end=by_end, reported=reported)
     is_fault = failure is not None
     if row.flow is not None:
         if row.membership is not None:
@@ -626,7 +633,9 @@ def finish(
         update.row = row = replace(row, stream=update.stream)
     if row.may_have_detached_steps and not by_end:
         context.actions.append(DetachedStepsKilled(row))
-    is_withdrawn = failure is not None and (not is_fault or _was_cancelled(row, failure, by_end=by_end))
+    is_withdrawn = failure is not None and (
+        not is_fault or _was_cancelled(row, failure, by_end=by_end, reported=reported)
+    )
     took_ms = context.now_ms - row.created_ms
     if row.extras is None or row.stand_in is None:  # A stand-in's end says nothing about a handler.
         context.actions.append(
@@ -673,7 +682,7 @@ def finish(
 
 
 def _respond(context: ApplyContext, update: InvocationUpdate, value: bytes | None, failure: Failure | None) -> None:
-    row, step = update.row, ""
+    row, step, ending = update.row, "", update.row.ending.decision
     if failure is not None:
         journal = {"journal_length": update.length, "journal_bytes": update.journal_bytes}
         step = step_for_caller(context, replace(row, failure=failure, output_index=update.output_index, **journal))
@@ -681,10 +690,10 @@ def _respond(context: ApplyContext, update: InvocationUpdate, value: bytes | Non
     for sink in row.sinks:
         standing = None if row.extras is None else standing_work.for_sink(context, row, sink)
         if len(row.sinks) == 1:
-            context.respond(sink, value, failure, standing, step)
+            context.respond(sink, value, failure, standing, step, ending)
             return
         recipients.append((sink, standing))
-    shared_results.send(context, row.id, t.SharedResult(value, failure, step), recipients)
+    shared_results.send(context, row.id, t.SharedResult(value, failure, step, ending=ending), recipients)
 
 
 def waiting_update(context: ApplyContext, update_id: bytes) -> InvocationUpdate | None:

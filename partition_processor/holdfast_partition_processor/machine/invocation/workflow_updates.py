@@ -26,6 +26,8 @@ from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.release import READINGS_FORMAT, UNLIMITED_UPDATES_FORMAT, size_failure
+from holdfast_partition_processor.model.failures import CANCELLED
+from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_proto import protocol_pb2 as pb
@@ -143,7 +145,8 @@ def answer(context: ApplyContext, run: InvocationUpdate, message: pb.AnswerUpdat
         output, value, failure = pb.OutputCommandMessage(value=message.value), message.value.content, None
     update.output_index = update.length
     update.append_command(context, MessageType.OUTPUT, output.SerializeToString())
-    lifecycle.finish(context, update, value, failure)
+    is_cancelled = run.row.was_cancel_requested and failure == CANCELLED
+    lifecycle.finish(context, update, value, failure, reported=Ending.CANCELLED if is_cancelled else Ending.ERROR)
 
 
 def withdraw(context: ApplyContext, update: InvocationUpdate) -> None:

@@ -121,7 +121,7 @@ def apply_reset_callee(context: ApplyContext, command: c.ResetCallee) -> None:
 
 
 def _is_reset_with_caller(row: Invocation, command: c.ResetCallee, rules: c.CalleeRules) -> bool:
-    is_spared = not command.was_cancelled_by_caller and unselected_decision(row, rules.statuses)
+    is_spared = not command.was_cancelled_by_caller and unselected_decision(row, rules.statuses, runs_again=True)
     return row.by_id == command.caller and (command.sink is not None or row.failure == KILLED) and not is_spared
 
 

@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.ending import endings
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal.notification import failure_of
@@ -73,4 +74,4 @@ def finish(context: ApplyContext, update: InvocationUpdate, response: c.Invocati
     failure = failure_of(result.failure) if result.HasField("failure") else None
     value = result.value.content if failure is None else None
     standing = result.standing_work if result.HasField("standing_work") else None
-    lifecycle.finish(context, update, value, failure, standing=standing)
+    lifecycle.finish(context, update, value, failure, standing=standing, reported=endings.of_result(result))

@@ -238,6 +238,8 @@ LEFT_THREADS_FORMAT = 8
 """From this format on, the next run on a key waits for the threads of the last; see `machine.ending.left_threads`."""
 LATE_CANCEL_FORMAT = 8
 """From this format on, a request to cancel that comes just after a deadline adds no second cancel signal."""
+ENDINGS_FORMAT = 8
+"""Introduced `Ending`. From this format on, a caller does not count as cancelled or killed with its callee."""
 LAST_WORDS_FORMAT = 8
 """From this format on, a reset doubts a step that may have acted without an outcome; see `journal.last_words`."""
 
@@ -249,6 +251,7 @@ WAITING_CHANGES = (
     "An event wakes more than 1,000 waiters, and more than 1,000 events of one name and key are kept.",
     "An invocation may have more than 100 open waits for one name and key of an event.",
     "More than 1,000 updates may wait for one workflow.",
+    "A run that fails because somebody has cancelled or killed its callee counts as failed by an error.",
     "Names of limits that are equal in their first 256 characters name different limits.",
     "An invocation may hold or await more than 1,000 permits, and more than 100,000 may wait for one limit.",
     "A producer can send the records that a restore has lost even after 32 further restores.",
@@ -283,6 +286,8 @@ def required_format(command: c.Command) -> int:
             return required_format(action)
         case c.InvocationResponse(threads=threads) if threads:
             return LEFT_THREADS_FORMAT
+        case c.GatheringVerdict(ending=ending) if ending:
+            return ENDINGS_FORMAT
         case c.KeepHold(passed=passed) if passed:
             return LONG_CHAINS_FORMAT
     return max(COMMAND_FORMATS[type(command)], c.PEER_FORMAT_MIN)

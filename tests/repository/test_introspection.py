@@ -1,4 +1,4 @@
-"""Lists the modules that read bytecode or frames. What they infer may warn, but must not stop work.
+"""Lists the modules that read bytecode or frames. What they guess may warn, but only a proof may stop work.
 
 The list only shrinks: record a fact instead of adding a module to it.
 """
@@ -22,7 +22,9 @@ ALLOWED = {
     # These only warn.
     "holdfast._handler.checks.abandoned_generators": {"bytecode"},
     "holdfast._handler.checks.blocked_loop": {"frames"},
-    "holdfast._handler.checks.missing_await": {"bytecode", "frames"},
+    # These stop a handler whose instructions prove a mistake. Python has no hook for a discarded value or a literal.
+    "holdfast._handler.checks.call_sites": {"bytecode"},
+    "holdfast._handler.checks.missing_await": {"frames"},
     # This leaves the variables that a step assigns to out of a comparison.
     "holdfast._handler.sameness.walk": {"bytecode"},
     # Nothing but its frame shows that code is in `finally` after a success. This only lets cleanup pass a cancellation,

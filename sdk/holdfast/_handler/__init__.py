@@ -6,7 +6,7 @@ The core
 Features
     `features` has a module or a folder for each. They are built on `attempt.core`.
 Checks
-    `checks` only warn.
+    `checks` stop a handler that is visibly wrong, and warn where they have to guess.
 
 Above them, `context` offers the features to a handler, and `assembly` gives an attempt that context and the checks.
 `replay` runs a handler on a recorded journal, without side effects.

@@ -203,20 +203,6 @@ async def test_replay_does_not_restart_an_abandoned_step(make_driver: MakeDriver
     assert (attempts, started) == (2, 1)
 
 
-async def test_unawaited_step_is_reported(make_driver: MakeDriver, caplog: pytest.LogCaptureFixture) -> None:
-    async def handler(ctx: Context) -> None:
-        ctx.run(str, 1)
-
-    def plain(ctx: Context) -> None:
-        ctx.run(str, 1)
-
-    for function, advice in ((handler, "Write `await` before"), (plain, r"Write `.result()` after")):
-        made, target = service(function)
-        await make_driver(made).call(target)
-        text = f"made/{function.__name__} returned without awaiting str, so the step did not run. {advice}"
-        assert text in caplog.text
-
-
 # -------------------------------------------------------------------- suspension
 
 

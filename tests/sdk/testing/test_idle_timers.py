@@ -17,7 +17,7 @@ async def test_the_node_gets_the_idle_timers(timers) -> None:
     @service.handler
     async def lend(ctx: Context) -> None:
         for _ in range(timers):
-            ctx.sleep(600)
+            _ = ctx.sleep(600)
         await ctx.sleep(600)
 
     async with Engine([service], replay="never") as engine:

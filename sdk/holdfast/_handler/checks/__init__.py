@@ -1,1 +1,1 @@
-"""Looks for likely mistakes in handlers. A check may guess, so it only warns, and never changes what happens."""
+"""Looks for mistakes in handlers. A check stops the handler only on a fact; where it has to guess, it only warns."""

@@ -477,9 +477,11 @@ class Journal:
             self.signals.record_taken(checkpoint)
         self.failure, self.owner = CheckpointTaken(checkpoint), 0
 
-    def stop_for_state(self) -> StateNeeded:
+    def stop_for_state(self) -> AttemptStopped:
         """Return the error that ends this attempt, so that it starts again with all state."""
-        failure = StateNeeded()
+        return self.stop_with(StateNeeded())
+
+    def stop_with(self, failure: AttemptStopped) -> AttemptStopped:
         self.failure, self.owner = failure, 0
         return failure
 
@@ -661,6 +663,12 @@ class Journal:
         """Drop the `provisional` frames that nothing has followed, because the next attempt continues before them."""
         while self.out and any(self.out[-1] is frame for frame in self.provisional):
             self.out.pop()
+
+    def withdraw(self, first: int) -> bool:
+        """Drop the commands from this index on, if none of them was sent. The attempt must have failed."""
+        if is_unsent := (count := self.position - first + 1) <= len(self.out):
+            del self.out[-count:]
+        return is_unsent
 
     def take_output(self) -> list[bytes]:
         """Remove and return the Output command that was just issued, unless an earlier attempt has recorded it."""

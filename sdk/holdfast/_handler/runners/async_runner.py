@@ -154,6 +154,9 @@ class AsyncRunner:
             owed.note_told(cast("DurableTask[Any]", asyncio.current_task(self._loop) or self._main))
         return self.cancellation.error()
 
+    def has_waited_since(self, step: Any) -> bool:
+        return bool((step.task or step.number) <= self._loop.waited_at)
+
     def yield_point(self) -> AsyncFuture[None]:
         future = self.future(decode_none)
         self._loop.call_soon(future.complete, VOID)
@@ -228,6 +231,7 @@ class AsyncRunner:
                 if journal.known_left and self._must_yield():
                     loop.paused = True
                     break
+                loop.waited_at = loop.last_number
                 journal.deliver_next()
                 if loop.anyio_scopes is not None:
                     loop.anyio_scopes.resume()
@@ -531,6 +535,7 @@ class AsyncAnswerFuture(AsyncFuture[T], AnswerFuture[T]):
 
     def __await__(self) -> Generator[Any, None, T]:
         self.done()
+        cast("InvocationLoop", self.get_loop()).note_wait()  # Timing decides whether it is done already.
         return _PLAIN_FUTURE.__await__(self)
 
 
@@ -579,4 +584,5 @@ class AsyncSignalFuture(AsyncFuture[T], SignalFuture[T]):
 
     def __await__(self) -> Generator[Any, None, T]:
         self.done()
+        cast("InvocationLoop", self.get_loop()).note_wait()  # Timing decides whether it is done already.
         return _PLAIN_FUTURE.__await__(self)

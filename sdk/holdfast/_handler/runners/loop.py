@@ -120,6 +120,8 @@ class InvocationLoop(CustomLoop):
         self.ready: deque[_Handle] = deque()
         self.last_number = 0
         """The number of the latest task or future. They are numbered in program order."""
+        self.waited_at = 0
+        """The `last_number` when the handler last waited."""
         self.has_created_tasks = False
         self._clock = clock
         self._main: asyncio.Task[Any] | None = None
@@ -300,7 +302,13 @@ class InvocationLoop(CustomLoop):
         if inner is not None:
             self.shields[future] = inner
             future.add_done_callback(self.shields.pop)
+        else:
+            self.note_wait()  # asyncio creates one for each of its waits, as for a race or an event.
         return future
+
+    def note_wait(self) -> None:
+        if self._main is not None and not self._main.done():
+            self.waited_at = self.last_number
 
     def create_task(
         self,

@@ -213,6 +213,10 @@ class Runner(Protocol):
         """Return whether the running code is to get a cancellation at its next wait; see `step_stop`."""
         ...
 
+    def has_waited_since(self, step: Any) -> bool:
+        """Return whether the handler has waited since it issued the step of this future, or created its task."""
+        ...
+
     def cancellation_error(self) -> Cancelled:
         """Return an error with which the running code can raise the invocation's latest cancellation itself."""
         ...

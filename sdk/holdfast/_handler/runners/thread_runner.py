@@ -77,6 +77,7 @@ class ThreadRunner:
         "invocation",
         "newer_fields",
         "outcome",
+        "waited_at",
     )
 
     task_serial = 0
@@ -103,6 +104,7 @@ class ThreadRunner:
         self._on_blocked = on_blocked
         self._must_yield = must_yield
         self._yielded = False
+        self.waited_at = 0  # `Journal.last_completion_id` when the handler last waited.
         self._job: Job | None = Job(function, self._on_wanted)  # None once the attempt has ended
         self._state = _State.RUNNING
         self._awaits: BlockingFuture[Any] | None = None
@@ -176,6 +178,12 @@ class ThreadRunner:
     def cancellation_error(self) -> Cancelled:
         self._owed = None
         return self._journal.cancellation.error()
+
+    def has_waited_since(self, step: Any) -> bool:
+        return bool(step.step_id <= self.waited_at)
+
+    def note_wait(self) -> None:
+        self.waited_at = self._journal.last_completion_id
 
     def pause(self) -> None:
         """Do nothing, because the handler has already waited in its own thread."""
@@ -370,7 +378,7 @@ class ThreadRunner:
 
     def _block(self, future: BlockingFuture[Any]) -> None:
         journal = self._journal
-        self._awaits = future
+        self._awaits, self.waited_at = future, journal.last_completion_id
         journal.leave()
         self._threads.on_loop(self._thread_blocked)
         self._wake.acquire()
@@ -485,6 +493,7 @@ class BlockingAnswerFuture(BlockingFuture[T], AnswerFuture[T]):
         return self._done
 
     def result(self) -> T:
+        self._runner.note_wait()  # Timing decides whether it is done already.
         try:
             return super().result()
         finally:
@@ -505,6 +514,7 @@ class BlockingSignalFuture(BlockingFuture[T], SignalFuture[T]):
         return self._done
 
     def result(self) -> T:
+        self._runner.note_wait()  # Timing decides whether it is done already.
         if not self.done() and self.source is not None:
             self.source.expect(self)
         return super().result()

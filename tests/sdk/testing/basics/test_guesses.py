@@ -59,21 +59,6 @@ async def test_a_future_may_be_tested_on_the_line_that_makes_it():
     assert await run(code) == 2
 
 
-async def test_only_a_discarded_sleep_gets_a_warning(caplog):
-    async def keeps(ctx: Context) -> None:
-        waits = []
-        waits.extend(map(ctx.sleep, (1, 2)))
-        await asyncio.gather(*waits)
-
-    async def discards(ctx: Context) -> None:
-        ctx.sleep("3d")
-
-    await run(keeps)
-    assert "never awaited" not in caplog.text
-    await run(discards)
-    assert "this sleep is never awaited, in " in caplog.text
-
-
 @pytest.mark.parametrize("mistake", [lambda future: future + 1, lambda future: future["x"], lambda future: [*future]])
 async def test_a_future_that_is_used_as_its_result_is_explained(mistake):
     async def code(ctx: Context) -> None:

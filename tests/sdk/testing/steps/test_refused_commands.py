@@ -91,7 +91,7 @@ async def test_an_attempt_with_a_step_pauses_wherever_the_command_is(shop, place
 
     @shop.service.handler
     async def unawaited(ctx: Context) -> None:
-        ctx.run(shop.charge)
+        ctx.run(shop.charge).cancel()
         shop.send_receipt(ctx)
 
     @shop.service.handler

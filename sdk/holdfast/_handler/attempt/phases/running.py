@@ -20,22 +20,21 @@ from holdfast._handler.attempt.phases.failing import Failing
 from holdfast._handler.attempt.phases.loaded import Loaded
 from holdfast._handler.attempt.received import store_readings_first
 from holdfast._handler.attempt.state_fetching import StateFetcher
+from holdfast._handler.attempt.unawaited_steps import describe_unawaited_steps, withdraw_new_steps
 from holdfast._handler.capacity.capacity import Capacity
 from holdfast._handler.journal.errors import CheckpointTaken, ReplayNeeded, StateNeeded
+from holdfast._handler.journal.mistakes import MistakeFound
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.runner import Outcome
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.wait_table import Event
-from holdfast._sdk_logger import SdkLogger
 from holdfast.context import Context
 from holdfast.errors import UsageError
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType, encode_frame
-
-logger = SdkLogger()
 
 FEW_TIMERS_MAX = 16
 """With more open timers, the idle ones are reported with the heartbeat, instead of whenever the handler blocks."""
@@ -281,15 +280,12 @@ class Running(Loaded):
 
     def finish(self, outcome: Outcome) -> None:
         attempt, core = self.attempt, self.core
-        journal, unstarted = core.journal, core.steps.new_steps
-        names = ", ".join([step.name for step in unstarted if not (step.is_settled or step.after)]) if unstarted else ""
-        if names and outcome.error is None:
-            logger.warning(
-                "%s returned without awaiting %s, so the step did not run. Write %s",
-                core.invocation.path,
-                names,
-                "`await` before ctx.run" if core.definition.is_async else "`.result()` after ctx.run(...)",
-            )
+        journal = core.journal
+        if core.steps.new_steps and outcome.error is None and (problem := describe_unawaited_steps(core)):
+            if not journal.cancellation.is_pending:
+                self._stop(journal.stop_with(MistakeFound(problem)))
+                return
+            outcome = Outcome(error=UsageError(problem))  # This ends the invocation as cancelled.
         failure = issue_output(core, outcome)
         if isinstance(failure, BaseException):
             journal.retract()
@@ -308,6 +304,9 @@ class Running(Loaded):
         attempt = self.attempt
         if isinstance(failure, CheckpointTaken):
             attempt.end(encode_frame(MessageType.CHECKPOINT, failure.checkpoint.SerializeToString()))
+        elif isinstance(failure, MistakeFound):
+            withdraw_new_steps(self.core)
+            attempt.fail(failure.as_usage_error())
         elif not isinstance(failure, ReplayNeeded):
             attempt.fail(failure)
         elif attempt.steps is None or not attempt.steps.executing:

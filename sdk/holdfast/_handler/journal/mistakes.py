@@ -1,0 +1,36 @@
+"""Stops a handler whose code is visibly wrong, before that has an effect.
+
+The invocation pauses with a UsageError. The handler itself gets `MistakeFound`, which ``except Exception`` does not
+catch and for which no saga is undone, so that corrected code can continue from the same journal.
+"""
+
+from __future__ import annotations
+
+from threading import get_ident
+
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import MISTAKE_RULES
+from holdfast.errors import AttemptStopped, UsageError
+
+
+class MistakeFound(AttemptStopped):
+    """Ends an attempt whose handler has made a mistake."""
+
+    def as_usage_error(self) -> UsageError:
+        return UsageError(*self.args).with_traceback(self.__traceback__)
+
+
+def stop_for_mistake(journal: Journal, problem: str) -> None:
+    """Raise MistakeFound. Return if the journal has earlier rules or goes on past this point, or outside the handler.
+
+    A handler that stops here can never receive a queued cancellation. It then gets the UsageError itself, which undoes
+    its sagas and ends it as cancelled, like any other error. A marker repeats that on replay.
+    """
+    if journal.rules < MISTAKE_RULES or journal.owner != get_ident():
+        return
+    marker = f"(mistake {journal.delivered})"
+    is_new = not journal.commands_left
+    if journal.markers.is_recorded(marker) or (is_new and journal.cancellation.is_pending and journal.patched(marker)):
+        raise UsageError(problem)
+    if is_new:
+        raise journal.stop_with(MistakeFound(problem))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dis
 from functools import lru_cache
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
+from itertools import takewhile
 from types import CodeType, FrameType
 
 SITES_MAX = 1_000
@@ -15,6 +16,14 @@ SITES_MAX = 1_000
 
 _PADDING = frozenset(("CACHE", "EXTENDED_ARG", "KW_NAMES", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL"))
 _CALLS = frozenset(("CALL", "CALL_FUNCTION_EX", "CALL_KW"))
+_ATTRIBUTES = frozenset(("LOAD_ATTR", "LOAD_METHOD"))
+_LOCALS = frozenset(("LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_CHECK"))
+_CONSTANTS = frozenset(("LOAD_CONST", "LOAD_SMALL_INT"))
+_FORMATS = frozenset(("CONVERT_VALUE", "FORMAT_SIMPLE", "FORMAT_VALUE"))
+_TEST_ENDINGS = ("TO_BOOL", "UNARY_NOT", "IF_FALSE", "IF_TRUE", "_OR_POP")
+
+Callee = tuple[str, ...]
+"""A variable and its attributes, such as ``("self", "ctx", "run")``."""
 
 
 def is_discarded(frame: FrameType, method: str) -> bool:
@@ -26,6 +35,73 @@ def is_discarded(frame: FrameType, method: str) -> bool:
         return False
     outer, code = frame.f_back, frame.f_code
     return outer is not None and _is_call_of(code, frame.f_lasti, method) and is_discarded(outer, code.co_name)
+
+
+@lru_cache(maxsize=SITES_MAX)
+def sources_of_operand(code: CodeType, offset: int) -> tuple[Callee, ...]:
+    """Return the calls that supply what is tested, compared or formatted at ``offset``, if no code can await it.
+
+    The operand is either a call, or a variable that holds only results of calls and that is only looked at. Otherwise
+    the result is empty, as for an optional future or one from a dict.
+    """
+    instructions, index = _locate(code, offset)
+    current = instructions[index].opname
+    if current == "COMPARE_OP" and (left := _leading(instructions, index)):
+        operand: int | None = instructions.index(left[-1])
+    else:
+        operand = _producer(instructions, index) if current.endswith(_TEST_ENDINGS) or current in _FORMATS else None
+    if operand is None:
+        return ()
+    if callee := _callee(instructions, operand):
+        return (callee,)
+    is_variable = instructions[operand].opname in (*_LOCALS, "STORE_FAST")
+    # A log line may show a call that is not meant to be awaited.
+    return _sources_of_variable(code, instructions[operand].argval) if is_variable and current not in _FORMATS else ()
+
+
+def _sources_of_variable(code: CodeType, name: str) -> tuple[Callee, ...]:
+    instructions, sources = _instructions(code), list[Callee]()
+    if name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
+        return ()
+    for index, each in enumerate(instructions):
+        if "FAST" not in each.opname or name not in each.argrepr.split(", "):  # Some instructions have two variables.
+            continue
+        if each.opname == "STORE_FAST":
+            producer = _producer(instructions, index)
+            sources.append(() if producer is None else _callee(instructions, producer))
+            if instructions[index - 1].opname != "COPY":  # Otherwise this is `:=`, whose value is used too.
+                continue
+        elif each.opname not in _LOCALS:
+            return ()
+        if not _only_looks(code, [following.opname for following in instructions[index + 1 : index + 3]]):
+            return ()
+    return tuple(sources) if all(sources) else ()
+
+
+def _only_looks(code: CodeType, operations: list[str]) -> bool:
+    """Return whether the operations that follow a value use it up without awaiting it, or passing it to code that may."""
+    first, last = operations[0], operations[-1]
+    if first == "RETURN_VALUE":
+        return bool(code.co_flags & CO_COROUTINE)
+    is_test = first.endswith(_TEST_ENDINGS) and not first.endswith("_OR_POP")
+    return is_test or first in _FORMATS or (first in _CONSTANTS and last == "COMPARE_OP")
+
+
+def _producer(instructions: list[dis.Instruction], index: int) -> int | None:
+    """Return the index of the instruction whose value this one takes, or None if several branches supply it."""
+    producer = index - 2 if instructions[index - 1].opname == "COPY" else index - 1
+    between = range(instructions[producer].offset + 1, instructions[index].offset + 1)
+    is_joined = any(each.opcode in dis.hasjrel and each.argval in between for each in instructions)
+    return None if is_joined else producer
+
+
+def _callee(instructions: list[dis.Instruction], index: int) -> Callee:
+    """Return what a chain of calls begins with, such as ``ctx.step`` for ``ctx.step()(f)``. It is empty for others."""
+    leading = _leading(instructions, index) if instructions[index].opname in _CALLS else []
+    if not leading or leading[0].opname not in (*_LOCALS, "LOAD_DEREF"):
+        return ()
+    attributes = takewhile(lambda each: each.opname in _ATTRIBUTES, leading[1:])
+    return (leading[0].argval, *(each.argval for each in attributes))
 
 
 def _next_operation(frame: FrameType) -> str:

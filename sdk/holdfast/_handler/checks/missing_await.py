@@ -1,15 +1,20 @@
-"""Warns about a future that seems to be used in place of its result, or is dropped.
+"""Notices a future that is used in place of its result, or is dropped.
 
-Correct programs test, compare and print futures too, as in ``if not futures.get(name)``.
+Correct programs test, compare and print futures too, as in ``if not futures.get(name)``. So the handler is stopped only
+if the future comes straight from the context and nothing can await it. Any other use gets a warning.
 """
 
 from __future__ import annotations
 
 import sys
-from types import FrameType
+from inspect import getattr_static
+from types import FrameType, MethodType
+from typing import cast
 
-from holdfast._handler.attempt.invocation import outside_replay
-from holdfast._handler.checks.call_sites import is_discarded
+from holdfast._handler.attempt.attempt import Attempt
+from holdfast._handler.attempt.core import Operations
+from holdfast._handler.attempt.invocation import current, outside_replay
+from holdfast._handler.checks.call_sites import Callee, is_discarded, sources_of_operand
 from holdfast._handler.diagnostics.location import innermost, is_installed
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mistakes import stop_for_mistake
@@ -22,26 +27,26 @@ _warned_lines: set[tuple[str, int]] = set()
 
 
 def check_bool(remedy: str) -> None:
-    """Warn about ``bool(future)``, which is always true."""
+    """Report ``bool(future)``, which is always true."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     advice = f"write `{remedy}` to test its result, or `is not None` to test the variable"
-    _warn_once(frame, "a condition tests a future that was not awaited, which is always true", advice)
+    _report(frame, "a condition tests a future that was not awaited, which is always true", advice)
 
 
 def check_eq(other: object, remedy: str) -> None:
-    """Warn about ``future == other`` for a plain value, which could never be equal."""
+    """Report ``future == other`` for a plain value, which could never be equal."""
     kind = type(other)
     if issubclass(kind, _PLAIN):
         frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
-        _warn_once(frame, f"a future that was not awaited is compared with {kind.__name__}", f"write `{remedy}`")
+        _report(frame, f"a future that was not awaited is compared with {kind.__name__}", f"write `{remedy}`")
 
 
 def check_str(remedy: str) -> None:
-    """Warn about ``str(future)``, because ``f"Hello {ctx.run(compose)}"`` contains a class name."""
+    """Report ``str(future)``, because ``f"Hello {ctx.run(compose)}"`` contains a class name."""
     frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
     if not is_installed(frame):
         advice = f"write `{remedy}` for its result, or repr() for the future"
-        _warn_once(frame, "a future that was not awaited is converted to a string", advice)
+        _report(frame, "a future that was not awaited is converted to a string", advice)
 
 
 def check_awaited(journal: Journal, remedy: str, method: str = "sleep") -> None:
@@ -51,7 +56,23 @@ def check_awaited(journal: Journal, remedy: str, method: str = "sleep") -> None:
         stop_for_mistake(journal, f"this {method} is never awaited, in {innermost(frame)}: write `{remedy}`")
 
 
-def _warn_once(frame: FrameType, problem: str, advice: str) -> None:
+def _report(frame: FrameType, problem: str, advice: str) -> None:
+    sources = sources_of_operand(frame.f_code, frame.f_lasti)
+    if sources and all(_is_operation(frame, callee) for callee in sources):
+        invocation = current()[0]
+        if invocation is not None and invocation.active_attempt is not None:
+            journal = cast("Attempt", invocation.active_attempt).journal
+            stop_for_mistake(journal, f"{problem}, in {innermost(frame)}: {advice}")
     if (line := (frame.f_code.co_filename, frame.f_lineno)) not in _warned_lines:
         _warned_lines.add(line)
         logger.warning("%s, in %s: %s", problem, innermost(frame), advice, extra=outside_replay())
+
+
+def _is_operation(frame: FrameType, callee: Callee) -> bool:
+    """Return whether this is a method of the context, or of one of its objects. It runs none of the user's code."""
+    owner = frame.f_locals.get(callee[0])
+    for name in callee[1:-1]:
+        owner = getattr_static(owner, name, None)
+    if len(callee) == 1 and isinstance(owner, MethodType):
+        owner = owner.__self__
+    return isinstance(owner, Operations)

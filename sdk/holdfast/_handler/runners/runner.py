@@ -124,7 +124,7 @@ def spare_read(runner: Runner, future: DurableFuture[T]) -> DurableFuture[T]:
 
 
 class Checks(msgspec.Struct, frozen=True):
-    """Where a runner reports what may be a mistake in its handler. These functions only warn.
+    """Where a runner reports what may be a mistake in its handler.
 
     A future's method calls the first three directly, because they look at the code that has called that method. Their
     last argument is how the handler would wait for the result.

@@ -1,4 +1,4 @@
-"""What the SDK infers from bytecode, frames or an error's wording only warns, so similar correct programs finish."""
+"""What the SDK guesses from bytecode, frames or an error's wording only warns, so similar correct programs finish."""
 
 import asyncio
 from functools import partial

@@ -483,6 +483,9 @@ class Context(ABC):
         order of the work may differ after a restore, as in a loop over signals. A handler with the option ``batch``
         must pass the index of an ``item`` in its list, and gets a value that belongs to that item's call.
 
+        In a loop, put the item's id or number into the name. A line that draws the same literal name again pauses the
+        invocation with a `UsageError`, unless a step or call has failed or was given up since, as in a retry.
+
         Inside a step, a UUID without a name belongs to that step, and is the same in each of its executions.
 
         A named UUID is the same in every task, step and update, and across checkpoints. Those without a name form a

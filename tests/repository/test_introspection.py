@@ -25,6 +25,7 @@ ALLOWED = {
     # These stop a handler whose instructions prove a mistake. Python has no hook for a discarded value or a literal.
     "holdfast._handler.checks.call_sites": {"bytecode"},
     "holdfast._handler.checks.missing_await": {"frames"},
+    "holdfast._handler.checks.repeated_draws": {"frames"},
     # This leaves the variables that a step assigns to out of a comparison.
     "holdfast._handler.sameness.walk": {"bytecode"},
     # Nothing but its frame shows that code is in `finally` after a success. This only lets cleanup pass a cancellation,

@@ -27,11 +27,15 @@ class _Origin:
 class ErrorOrigins:
     """The errors that one attempt has delivered to its handler, or has undone a saga for."""
 
+    setbacks = 0
+    """How many results were failures, and how many steps and calls the handler has given up."""
+
     def __init__(self) -> None:
         self._origins: dict[int, _Origin] = {}  # By the error's id, oldest first.
         self._mistyped: dict[int, tuple[weakref.ref[BaseException], MistypedMessage]] = {}  # The same.
 
     def note_result(self, error: BaseException, completion_id: int) -> None:
+        self.setbacks += 1
         self._add(error).completion_id = completion_id
 
     def note_mistyped(self, error: BaseException, message: MistypedMessage) -> None:

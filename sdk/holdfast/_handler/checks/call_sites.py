@@ -79,7 +79,7 @@ def _sources_of_variable(code: CodeType, name: str) -> tuple[Callee, ...]:
 
 
 def _only_looks(code: CodeType, operations: list[str]) -> bool:
-    """Return whether the operations that follow a value use it up without awaiting it, or passing it to code that may."""
+    """Return whether the operations that follow a value use it up, so that no code can await it."""
     first, last = operations[0], operations[-1]
     if first == "RETURN_VALUE":
         return bool(code.co_flags & CO_COROUTINE)
@@ -98,10 +98,34 @@ def _producer(instructions: list[dis.Instruction], index: int) -> int | None:
 def _callee(instructions: list[dis.Instruction], index: int) -> Callee:
     """Return what a chain of calls begins with, such as ``ctx.step`` for ``ctx.step()(f)``. It is empty for others."""
     leading = _leading(instructions, index) if instructions[index].opname in _CALLS else []
-    if not leading or leading[0].opname not in (*_LOCALS, "LOAD_DEREF"):
+    if not leading:
         return ()
-    attributes = takewhile(lambda each: each.opname in _ATTRIBUTES, leading[1:])
-    return (leading[0].argval, *(each.argval for each in attributes))
+    before = instructions[instructions.index(leading[0]) - 1]
+    if leading[0].opname in (*_LOCALS, "LOAD_DEREF"):
+        variable = leading.pop(0).argval
+    elif leading[0].opname in _ATTRIBUTES and before.opname == "STORE_FAST_LOAD_FAST":  # as in a comprehension
+        variable = before.argval[1]
+    else:
+        return ()
+    return (variable, *(each.argval for each in takewhile(lambda each: each.opname in _ATTRIBUTES, leading)))
+
+
+@lru_cache(maxsize=SITES_MAX)
+def is_literal_name(code: CodeType, offset: int, name: str, has_item: bool) -> bool:
+    """Return whether the call at ``offset`` is ``uuid("name")``, or has an ``item`` after that literal."""
+    instructions, index = _locate(code, offset)
+    methods = [each for each in _leading(instructions, index) if each.argval == "uuid"]
+    if not methods:
+        return False
+    first, *others = instructions[instructions.index(methods[-1]) + 1 : index] or methods
+    return first.opname == "LOAD_CONST" and first.argval == name and (has_item or not others)
+
+
+@lru_cache(maxsize=SITES_MAX)
+def position_at(code: CodeType, offset: int) -> object:
+    """Return a value that identifies the expression at ``offset`` in the source."""
+    instructions, index = _locate(code, offset)
+    return code.co_filename, instructions[index].positions
 
 
 def _next_operation(frame: FrameType) -> str:

@@ -460,6 +460,8 @@ class AsyncFuture(_Future[T]):
             self.on_cancel()
         if step := getattr(self, "step_id", 0):
             cast("InvocationLoop", self.get_loop()).given_up.append(step)
+        if step or self.on_cancel is not None:
+            cast("InvocationLoop", self.get_loop()).invocation.error_origins.setbacks += 1
         return True
 
     def complete(self, notification: pb.Notification) -> None:

@@ -21,10 +21,10 @@ async def finishes(code, *others, replay="always"):
         return await engine.call_by_name("app", "code")
 
 
-async def stops(code, problem, *others, fixed=None):
+async def stops(code, problem, *others, fixed=None, replay="always"):
     """Return the effects at the pause. `effects` then has those of the whole run with the ``fixed`` code."""
     effects.clear()
-    async with Engine([app(code), *others]) as engine:
+    async with Engine([app(code), *others], replay=replay) as engine:
         run = await engine.send_by_name("app", "code")
         with pytest.raises(HandlerFailed, match=f"UsageError: .*{problem}"):
             await run.result()

@@ -55,7 +55,7 @@ def handler(body, is_async):
     lines = lines.replace("WAIT", "await " if is_async else "result_of")
     source = f"def code(ctx: Context) -> None:\n    flow = SimpleNamespace(ctx=ctx); yes = True\n    {lines}"
     names = {"Context": Context, "SimpleNamespace": SimpleNamespace, "act": act, "result_of": lambda f: f.result()}
-    exec(compile("async " * is_async + source, __file__, "exec"), names)
+    exec(compile("async " * is_async + source, __file__, "exec"), names)  # noqa: S102
     return names["code"]
 
 

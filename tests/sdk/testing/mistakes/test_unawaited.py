@@ -115,7 +115,7 @@ async def test_a_stopped_run_can_be_cancelled(code, cleanup):
         run = await engine.send_by_name("app", "code")
         await engine.settle()
         await run.cancel()
-        with pytest.raises(TerminalError, match="^cancelled$"):
+        with pytest.raises(TerminalError, match=r"^cancelled$"):
             await run.result()
     assert effects[:2] == ["lock", *cleanup[:1]]
     assert "mail" not in effects

@@ -20,11 +20,8 @@ from holdfast._blobs.transfer import NAME_BYTES_MAX
 from holdfast._blobs.values import write_value
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.steps.process.awaited_threads import StepThreads
-from holdfast._sdk_logger import SdkLogger
 from holdfast._values.classes.objects import is_data_class
 from holdfast.errors import InvalidValue, UsageError
-
-logger = SdkLogger()
 
 T = TypeVar("T")
 _FED_THREADS = StepThreads("blob-streams")
@@ -71,7 +68,10 @@ def open_source(content: Any, stack: ExitStack, *, is_named: bool) -> Source:
             f"in {caller()}"
         )
     if issubclass(kind, str) and 1 < len(content) < NAME_BYTES_MAX and os.sep in content and os.path.isdir(content):
-        logger.warning("Blob.put got a string that names a folder, and stores only that text, in %s", caller())
+        raise UsageError(
+            f"Blob.put got a string that names a folder: put each file or an archive, or pass .encode() for the text, "
+            f"in {caller()}"
+        )
     try:
         data, supplement = write_value(content, is_named=is_named)
         return Source(_pieces(io.BytesIO(data)), value_type=kind, supplement=supplement)

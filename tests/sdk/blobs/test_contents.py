@@ -195,9 +195,10 @@ def test_a_name_cannot_be_that_of_a_folder():
         Blob.put(b"", "uploads")
 
 
-def test_a_string_that_names_a_folder_is_stored_with_a_warning(tmp_path, caplog):
-    assert Blob.put(str(tmp_path), "path.txt").read() == str(tmp_path)
-    assert "names a folder" in caplog.text
+def test_a_string_that_names_a_folder_is_refused(tmp_path):
+    with pytest.raises(UsageError, match="names a folder"):
+        Blob.put(str(tmp_path), "path.txt")
+    assert Blob.put("/", "path.txt").read() == "/"
 
 
 def test_headers_follow_the_last_extension():

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 
 from holdfast._calls.parameters import Parameters
-from holdfast._handler.attempt.invocation import outside_replay
 from holdfast._handler.journal.rules import PLAIN_INPUT_RULES, VALUE_RULES
-from holdfast._sdk_logger import SdkLogger
 from holdfast._values.unset_fields import has_added_members, without_added_members
+from holdfast.errors import InvalidValue
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.http_callers import is_from_http
-
-logger = SdkLogger()
 
 
 def body_for(parameters: Parameters | None, body: bytes, headers: Iterable[pb.Header], rules: int) -> bytes:
@@ -23,13 +19,12 @@ def body_for(parameters: Parameters | None, body: bytes, headers: Iterable[pb.He
     return without_added_members(body) if parameters is None else parameters.without_unread_members(body)
 
 
-@lru_cache(maxsize=1_000)
-def warn_of_query(path: str, name: str) -> None:
-    """Warn once about an argument in a URL. A refusal would break a handler that reads the query string itself."""
-    logger.warning(
-        "a call of %s has `%s` in the URL's query string, so the parameter gets its default; arguments go into the "
-        "body, as JSON",
-        path,
-        name,
-        extra=outside_replay(),
-    )
+def is_url_of(handler: str, url: str) -> bool:
+    """Return whether the URL names the handler. Otherwise it is that of an event, or a caller has passed on its own."""
+    return handler in url.partition("?")[0].split("/")
+
+
+def check_query(parameters: Parameters, url: str, body: bytes) -> None:
+    """Raise InvalidValue for an argument that only the URL has, since its parameter would get the default."""
+    if (name := parameters.only_in_query(url, body)) is not None:
+        raise InvalidValue(f"`{name}` is in the URL's query string; arguments go into the body, as JSON")

@@ -490,7 +490,7 @@ async def test_argument_in_the_query_string_is_refused_instead_of_defaulted() ->
             assert await engine.options(headers={"x-restate-ingress-path": path}).call(listing) == 1
 
 
-async def test_argument_in_the_query_string_is_reported_if_the_body_omits_it(caplog: pytest.LogCaptureFixture) -> None:
+async def test_argument_in_the_query_string_is_refused_if_the_body_omits_it() -> None:
     shop = Service("shop")
 
     @shop.handler
@@ -505,9 +505,8 @@ async def test_argument_in_the_query_string_is_reported_if_the_body_omits_it(cap
         assert await asked.call(listing, "moved", 7) == 1
         for path in ("/shop/listing?utm=page&shelf=tea", "/hooks/receive?page=7"):  # A caller passes on the second.
             assert await engine.options(headers={"x-restate-ingress-path": path}).call(listing, "tea") == 1
-        assert "query string" not in caplog.text
-        assert [await asked.call(listing, "tea") for _ in range(2)] == [1, 1]
-        assert caplog.text.count("`page` in the URL's query string") == 1
+        with pytest.raises(TerminalError, match="`page` is in the URL's query string"):
+            await asked.call(listing, "tea")
 
 
 @pytest.mark.parametrize("iterations", range(8))

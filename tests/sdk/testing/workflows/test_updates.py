@@ -761,7 +761,7 @@ async def test_what_an_update_changes_before_it_refuses_is_kept(what: str) -> No
         assert ended == {"refuse"}, "the replay applies it again"
 
 
-async def test_an_argument_in_the_query_string_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_argument_in_the_query_string_of_an_update_is_refused() -> None:
     workflow = Workflow("shop")
 
     @workflow.main
@@ -777,9 +777,10 @@ async def test_an_argument_in_the_query_string_is_reported(caplog: pytest.LogCap
         await engine.send(run["a"])
         asked = engine.options(headers={"x-restate-ingress-path": "/shop/a/add?count=5"})
         assert await asked.call(add["a"], "tea", 5) == 5
-        assert "query string" not in caplog.text
-        assert await asked.call(add["a"], "tea") == 6
-        assert "`count` in the URL's query string" in caplog.text
+        with pytest.raises(TerminalError, match="`count` is in the URL's query string"):
+            await asked.call(add["a"], "tea")
+        passed_on = engine.options(headers={"x-restate-ingress-path": "/hooks/receive?count=5"})
+        assert await passed_on.call(add["a"], "tea") == 6
 
 
 # ---------------------------------------------------------------- refusals that nobody waits for

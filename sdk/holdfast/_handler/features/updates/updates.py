@@ -29,7 +29,7 @@ from typing import Any, cast
 import msgspec
 
 from holdfast._calls import wire
-from holdfast._handler.attempt.callers import body_for, warn_of_query
+from holdfast._handler.attempt.callers import body_for, check_query, is_url_of
 from holdfast._handler.attempt.core import Arguments
 from holdfast._handler.attempt.interception import Interception
 from holdfast._handler.attempt.invocation import Invocation
@@ -375,8 +375,8 @@ class Updates:
         try:
             if not is_accepted and (not body or update.parameters.has_optional_members):
                 url = headers_of(signal.update).get(PATH_HEADER, "")
-                if (ignored := update.parameters.only_in_query(url, body)) is not None:
-                    warn_of_query(update.path, ignored)
+                if is_url_of(name, url):
+                    check_query(update.parameters, url, body)
             source, shape = f"update {signal.update.id.hex()} {signal.update.run}", signal.update.shape
             with in_mode(Mode.for_http_input) if is_from_http(signal.update.headers) else nullcontext():
                 args, kwargs = read_arguments(self._journal, source, update.parameters, body, shape, is_accepted)

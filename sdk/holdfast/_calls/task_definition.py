@@ -57,6 +57,7 @@ class TaskDefinition(HandlerDefinition):
             self.step_options["type"] = serdes[1]
         self._passed = _without_resources(signature_of(step), path)
         self._variadics = [each for each in self._passed.parameters.values() if each.kind in _EMPTY_VARIADICS]
+        self.takes_any_keyword = any(each.kind is Parameter.VAR_KEYWORD for each in self._variadics)
         super().__init__(
             service=service,
             service_type=ServiceType.SERVICE,

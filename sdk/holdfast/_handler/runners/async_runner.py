@@ -41,7 +41,7 @@ from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask
 from holdfast._running import DESTINATION
 from holdfast._values.mode import MODE
-from holdfast.errors import AttemptStopped, Cancelled, NotDurable
+from holdfast.errors import AttemptStopped, Cancelled, NotDurable, TerminalError
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.system.asyncio_internals import awaited_future, has_callbacks, has_readers, set_running_loop
 
@@ -314,6 +314,9 @@ class AsyncRunner:
             self._ending = outcome
             if not is_retried(outcome, journal) and not self._has_ended_work():
                 return False
+            if outcome.error is None and self._cancellation is not None and self._cancellation.failed_undo is not None:
+                problem = self._cancellation.failed_undo.message
+                outcome = Outcome(error=TerminalError(f"the handler has returned, but left a saga behind: {problem}"))
         self.outcome = outcome
         return True
 

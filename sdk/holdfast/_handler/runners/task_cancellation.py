@@ -33,8 +33,10 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, cast
 
+from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.cancellation import PendingStop
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import MISTAKE_RULES
 from holdfast._handler.runners.blocks import CURRENT_BLOCK, Block
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
@@ -42,7 +44,8 @@ from holdfast._handler.runners.owed_tasks import OwedTasks
 from holdfast._handler.runners.shields import LiveTasks, ShieldedWork
 from holdfast._handler.runners.tasks import CancelRequest, DurableTask, TaskCancelled, cancel_task
 from holdfast._sdk_logger import SdkLogger
-from holdfast.errors import Cancelled
+from holdfast.errors import Cancelled, TerminalError
+from holdfast_proto.features.endings import UNDO_FAILED
 from holdfast_proto.system.asyncio_internals import awaited_future
 
 logger = SdkLogger()
@@ -91,6 +94,8 @@ class TaskCancellation:
         """Until `owed` is passed on, those that are no cleanup. Only cleanup makes further calls."""
         self._saga_tasks: set[int] = set()
         """In ENDING_SAGAS, the serials of the tasks that are awaited: each has been in a saga with undos."""
+        self.failed_undo: TerminalError | None = None
+        """The error of the first of those tasks that could not undo its saga."""
         self._stopped_tasks: set[int] = set()
         """In ENDING_SAGAS, the serials of the orphans that were cancelled. asyncio forgets that at ``uncancel``."""
         self._reached_through = 0
@@ -269,9 +274,14 @@ class TaskCancellation:
                 tasks[block.task].add_done_callback(self._report_failure)
 
     def _report_failure(self, task: asyncio.Future[Any]) -> None:
-        """Log the error of a task that has outlived the handler, since it may name an undo that failed."""
+        """Keep or log the error of a task that has outlived the handler."""
         invocation = self._loop.invocation
-        if not task.cancelled() and (error := task.exception()) is not None and not invocation.replaying:
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if isinstance(error, Exception) and self._journal.rules >= MISTAKE_RULES and self.failed_undo is None:
+            terminal = final_cause(error, self._journal.rules)
+            self.failed_undo = terminal if terminal is not None and UNDO_FAILED in terminal.message else None
+        if not invocation.replaying:
             extra = {"holdfast": (invocation, True)}
             logger.error("%s has ended, and a saga that it left failed: %s", invocation.path, error, extra=extra)
 

@@ -9,6 +9,7 @@ import pytest
 
 from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, saga
 from holdfast.testing import Engine
+from tests.sdk.testing.mistakes.rig import begin_under_earlier_rules
 from tests.sdk.testing.step_tools import pass_time
 
 trips = Service("trips", on_max_attempts="fail", retry=RetryPolicy(max_attempts=2))
@@ -55,6 +56,27 @@ async def test_a_failed_undo_that_nothing_awaits_is_logged(caplog: pytest.LogCap
         with pytest.raises(TerminalError, match="sold out"):
             await engine.call(gathers, "closed")
     assert "could not be undone: do: the account is closed" in caplog.text
+
+
+@trips.handler
+async def races(ctx: Context) -> str:
+    bookings = [asyncio.create_task(book(ctx, "A", 1)), asyncio.create_task(book(ctx, "closed", 99))]
+    await asyncio.wait(bookings, return_when=asyncio.FIRST_COMPLETED)
+    return "booked"
+
+
+@REPLAYS
+async def test_a_failed_undo_after_the_return_fails_the_run(options: dict[str, Any]) -> None:
+    async with Engine([trips], **options) as engine:
+        with pytest.raises(TerminalError, match="could not be undone: do: the account is closed") as raised:
+            await engine.call(races)
+    assert raised.value.code == 500
+
+
+async def test_earlier_rules_keep_the_result_beside_a_failed_undo(monkeypatch: pytest.MonkeyPatch) -> None:
+    begin_under_earlier_rules(monkeypatch)
+    async with Engine([trips]) as engine:
+        assert await engine.call(races) == "booked"
 
 
 @trips.handler

@@ -1,7 +1,6 @@
-"""Reports asynchronous generators that a handler drops before their end.
+"""Reports an asynchronous generator that a handler drops before its end, and that `runners.cleanups` does not close.
 
-asyncio closes such a generator when it is collected. A handler's loop must not, because the garbage collector runs at
-other times on replay. So the generator's cleanup code never runs.
+That is one of an installed package, or any in a journal with earlier rules. Its cleanup code never runs.
 """
 
 from __future__ import annotations

@@ -80,7 +80,8 @@ WORKFLOW_RUN_RULES = 6
 NESTING_RULES = 6
 """An inner saga passes its undos to the outer one by default, and they keep their place in the order of undos."""
 MISTAKE_RULES = 6
-"""A handler that is visibly wrong is stopped; see `mistakes`."""
+"""A handler that is visibly wrong is stopped; see `mistakes`. Its end closes its generators, and reports the failed
+undo of a saga that it leaves."""
 STOP_RULES = 6
 """A cancellation is raised once the open steps and calls have ended, and after their successes; see `step_stop`."""
 CURRENT_RULES = 6

@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from holdfast._handler.diagnostics.location import await_location, caller, innermost_frame, is_user_code
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import MISTAKE_RULES, TASK_RULES
 from holdfast._handler.runners.anyio_scopes import AnyioScopes
 from holdfast._handler.runners.cleanup_code import running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
@@ -132,7 +132,7 @@ class InvocationLoop(CustomLoop):
         """None until anyio cancels a task."""
         self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Context] | None = None
         self.cleanups: Cleanups | None = None
-        """None until an adapter adds one."""
+        """None until an adapter adds one, or the handler starts a generator."""
         self._thread = get_ident()
         self._closed = False
         self._reports_errors = True
@@ -256,6 +256,10 @@ class InvocationLoop(CustomLoop):
             if self._generators is None:
                 self._generators = WeakKeyDictionary()
             self._generators[generator] = self._tasks[task]
+            # A library's generator may be bound to its task, as by a cancel scope.
+            if self.invocation.rules >= MISTAKE_RULES and is_user_code(cast("Any", generator).ag_code.co_filename):
+                self.cleanups = self.cleanups or Cleanups()
+                self.cleanups.keep_generator(generator, task, self._tasks[task])
 
     # ---------------------------------------------------------------- scheduling
 

@@ -1,13 +1,15 @@
-"""An asynchronous generator that a handler leaves unfinished is not closed, and a warning is logged."""
+"""An asynchronous generator that a handler leaves unfinished is closed at its end. Earlier rules only warn."""
 
 from __future__ import annotations
 
-from contextlib import aclosing, nullcontext
+import asyncio
+from contextlib import aclosing, nullcontext, suppress
 
 import pytest
 
-from holdfast import Context, Service
+from holdfast import Context, Service, TerminalError
 from holdfast.testing import Engine
+from tests.sdk.testing.mistakes.rig import act, begin_under_earlier_rules, effects, finishes
 
 
 async def with_finally(ctx):
@@ -37,7 +39,8 @@ async def closed_in_time(ctx):
     ("generator", "is_reported"),
     [(with_finally, True), (with_manager, True), (without_cleanup, False), (closed_in_time, False)],
 )
-async def test_lost_cleanup_code_is_reported_once(generator, is_reported, caplog) -> None:
+async def test_lost_cleanup_code_is_reported_once(generator, is_reported, caplog, monkeypatch) -> None:
+    begin_under_earlier_rules(monkeypatch)
     service = Service("reader")
 
     @service.handler
@@ -55,3 +58,41 @@ async def test_lost_cleanup_code_is_reported_once(generator, is_reported, caplog
     assert len(warnings) == is_reported
     if is_reported:
         assert f"{__file__}:{generator.__code__.co_firstlineno + 2}, in {generator.__name__}" in warnings[0]
+
+
+async def pages(ctx, name):
+    try:
+        yield await ctx.run(act, f"open {name}")
+    finally:
+        await ctx.sleep(1)
+        await ctx.run(act, f"close {name}")
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_the_handlers_end_closes_its_generators(replay, fails, caplog) -> None:
+    async def code(ctx: Context) -> None:
+        for name in "ab":
+            async for _ in pages(ctx, name):
+                break
+            for _ in range(20):
+                assert [each async for each in without_cleanup(ctx)] == [None]
+        if fails:
+            raise TerminalError("declined")
+
+    with suppress(TerminalError):
+        await finishes(code, replay=replay)
+    assert effects == ["open a", "open b", "close a", "close b"]
+    assert "aclosing" not in caplog.text
+
+
+async def test_a_task_that_is_dropped_keeps_its_generator() -> None:
+    async def reads(ctx: Context) -> None:
+        async for _ in pages(ctx, "a"):
+            await ctx.sleep(60)
+
+    async def code(ctx: Context) -> None:
+        await asyncio.wait([asyncio.create_task(reads(ctx))], timeout=5)
+
+    await finishes(code)
+    assert effects == ["open a"]

@@ -836,6 +836,7 @@ class Context(ABC):
 
         For a run, the future raises TerminalError if the key has none (404) or it has ended (409); see also
         `Handler.or_start`. A signal to an id has no future, and is listed as unconsumed if that invocation has ended.
+        So is a signal to a run whose future you discard; it is listed as failed if the key has no run.
         """
 
     @overload

@@ -91,6 +91,7 @@ from holdfast_proto.values.readings import shape_field
 _CALLEE_COMPLETION, _CALL_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION), int(M.CALL_COMPLETION)
 _WORKFLOW_RUN, _BY_SERVICE = HandlerType.WORKFLOW_RUN, InvokedBy.SERVICE  # Enum members are slow to read.
 _IS_INHERITED = Mark(pb.IssuedAt(is_inherited=True))
+_IS_DISCARDED = Mark(pb.IssuedAt(is_discarded=True))
 
 
 def _complete(
@@ -515,6 +516,8 @@ def signal_workflow(
     target = resolved.target if resolved is not None and context.format >= STAND_INS_FORMAT else None
     notify = NotifySignal(run, signal.SerializeToString(), sink=sink, start=start, namespace=namespace, run=target)
     if resolved is None or resolved.stand_in is None:
+        if context.format >= STAND_INS_FORMAT and _IS_DISCARDED.read(frame.body) is not None:
+            notify = replace(notify, sender=(update.id, update.row.target.service))
         context.send(notify)
         return
     waiting = stand_ins.for_signal(notify, resolved.stand_in, resolved.trace, message.headers)

@@ -56,6 +56,11 @@ def check_awaited(journal: Journal, remedy: str, method: str = "sleep") -> None:
         stop_for_mistake(journal, f"this {method} is never awaited, in {innermost(frame)}: write `{remedy}`")
 
 
+def is_result_discarded(method: str) -> bool:
+    """Return whether the code that has called this method of the context drops what it returns."""
+    return is_discarded(sys._getframe(2), method)  # pyright: ignore[reportPrivateUsage]
+
+
 def _report(frame: FrameType, problem: str, advice: str) -> None:
     sources = sources_of_operand(frame.f_code, frame.f_lasti)
     if sources and all(_is_operation(frame, callee) for callee in sources):

@@ -18,6 +18,8 @@ from holdfast._handler.diagnostics.location import OWNERS
 from holdfast._handler.runners.control_flow import catching_lines, handler_lines, raising_lines
 
 _EXITS = ("__exit__", "__aexit__")
+_FRAMEWORKS = ("anyio", "pydantic_ai", "pydantic_graph")
+"""The packages that do ordinary work in their exits, besides those whose frames an adapter skips."""
 
 CODES_MAX = 10_000
 """Most code objects whose cleanup is cached; the cache is cleared when it is full."""
@@ -129,7 +131,7 @@ def _is_exit_of_framework(frame: FrameType) -> bool:
 
 def _is_of_framework(frame: FrameType) -> bool:
     package = _package_of(frame)
-    return package == "anyio" or (package != "holdfast" and OWNERS[frame.f_code.co_filename] is None)
+    return package in _FRAMEWORKS or (package != "holdfast" and OWNERS[frame.f_code.co_filename] is None)
 
 
 def _package_of(frame: FrameType) -> str:

@@ -76,7 +76,12 @@ class OwedTasks:
         if task.serial in self._told:
             self._told.remove(task.serial)
             return True
-        if is_first and task.serial not in self._paid and self._may_clean_up(task) and self._task_in_cleanup(task) is not None:
+        if (
+            is_first
+            and task.serial not in self._paid
+            and self._may_clean_up(task)
+            and self._task_in_cleanup(task) is not None
+        ):
             self._owed[task.serial] = task
             self._unchecked.add(task.serial)
         return task.serial in self._owed

@@ -337,10 +337,9 @@ class Step(Protocol):
 
     A replay would lose the entries that other steps have added to an object which the failed step holds too. So if
     there are any, and nothing was removed or replaced, the retry runs without a replay, and the app logs a warning.
-    What the failed execution has appended to such a list is removed first, provided that all entries come from
-    ``async def`` steps themselves and not from their tasks or threads. Any other entry stays, so the retry may add it a
-    second time. The entries of a thread count as the failed step's if the container was not empty at first, and has
-    grown neither before another step's success nor after the failure.
+    The failed execution's own entries stay, so the retry may add them a second time. The entries of a thread count as
+    the failed step's if the container was not empty at first, and has grown neither before another step's success nor
+    after the failure.
 
     While other steps run, a retry sees these changes without a warning:
 

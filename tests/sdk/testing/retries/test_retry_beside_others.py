@@ -15,7 +15,6 @@ import pytest
 from holdfast import Context, RetryPolicy, Service, step_attempt
 from holdfast._handler.steps.attempt import leftover_work
 from holdfast._handler.steps.attempt.retries import Retries
-from holdfast._handler.steps.model.additions import Additions
 from holdfast.testing import Engine
 from tests.sdk.testing.retries.warehouse import Warehouse
 
@@ -57,7 +56,7 @@ def test_an_entry_that_only_the_failed_step_has_added_is_not_added_twice(house, 
 
 @pytest.mark.parametrize("first", [[], ["header"]])
 @pytest.mark.parametrize("adds_first", [False, True])
-def test_each_step_of_a_fan_out_collects_its_result_once(house, first, adds_first) -> None:
+def test_each_step_of_a_fan_out_keeps_what_it_has_collected(house, first, adds_first) -> None:
     async def body(ctx: Context) -> None:
         results = first.copy()
 
@@ -71,7 +70,7 @@ def test_each_step_of_a_fan_out_collects_its_result_once(house, first, adds_firs
         await asyncio.gather(*(ctx.run(fetch, *each) for each in [("a", 1), ("b", 2), ("c", 20)]))
         house.ledger += sorted(results)
 
-    assert (house.run(body), house.starts) == (["a", "b", "c", *first], 1)
+    assert (house.run(body), house.starts) == (["a", "b", *["b"] * adds_first, "c", *first], 1)
 
 
 def test_a_neighbours_entry_stays_although_that_step_is_still_running(house) -> None:
@@ -112,7 +111,7 @@ def test_a_doubt_loses_nothing_that_a_neighbour_collects(house, seconds) -> None
     assert house.run(body) == ["collected", "sent", "sent"]
 
 
-def test_an_entry_is_taken_back_if_a_neighbour_waits_for_the_retry(house) -> None:
+def test_an_entry_stays_with_a_warning_if_a_neighbour_waits_for_the_retry(house, caplog) -> None:
     async def body(ctx: Context) -> None:
         lines = ["tea"]
 
@@ -128,50 +127,27 @@ def test_an_entry_is_taken_back_if_a_neighbour_waits_for_the_retry(house) -> Non
 
         await asyncio.gather(ctx.run(send), ctx.run(mail))
 
-    assert house.run(body, seconds=100) == [(0, ["tea", "fee"]), (61, ["tea", "fee"])]
+    assert house.run(body, seconds=100) == [(0, ["tea", "fee"]), (61, ["tea", "fee", "fee"])]
+    assert "may have changed" in caplog.text
 
 
-def test_nothing_is_taken_from_a_list_that_outlives_the_handler(house, monkeypatch) -> None:
-    monkeypatch.setitem(AUDIT, "lines", [])
-
+def test_a_retry_finds_what_its_failed_execution_has_marked_as_sent(house, caplog) -> None:
     async def body(ctx: Context) -> None:
-        lines, results = AUDIT["lines"], list[str]()
+        sent = list[str]()
 
-        async def send(name: str) -> None:
-            lines.append(name)
-            results.append(name)
-            await asyncio.sleep(20) if name == "slow" else fail_once()
+        async def mail(names: str, seconds: int) -> None:
+            for name in names:
+                if name not in sent:
+                    house.ledger.append(name)
+                    sent.append(name)
+                if name == "b":
+                    fail_once()
+                await asyncio.sleep(seconds)
 
-        await asyncio.gather(ctx.run(send, "slow"), ctx.run(send, "failing"))
+        await asyncio.gather(ctx.run(mail, "abc", 1), ctx.run(mail, "xy", 20))
 
-    house.run(body)
-    assert AUDIT["lines"] == ["slow", "failing", "failing"]
-
-
-def test_each_failure_takes_back_its_own_entries_and_no_keys(house) -> None:
-    async def body(ctx: Context) -> None:
-        results, status = list[str](), dict[str, str]()
-        report = {"results": results}
-
-        async def fetch(name: str) -> None:
-            results.append(name)
-            status[name] = "begun"
-            await asyncio.sleep(20 if name == "slow" else 0, report)
-            if name != "slow" and step_attempt() < 3:
-                raise ConnectionError
-
-        await asyncio.gather(*(ctx.run(fetch, name) for name in ("slow", "a", "b")))
-        house.ledger += [sorted(results), sorted(status)]
-
-    assert house.run(body) == [["a", "b", "slow"]] * 2
-
-
-def test_nothing_is_taken_back_from_a_list_that_has_grown_outside_of_the_turns() -> None:
-    additions = Additions(rows := ["a"], 0)
-    additions.note_turn(1, 0)
-    rows.append("b")
-    additions.take_back(1)
-    assert rows == ["a", "b"]
+    assert sorted(house.run(body)) == [*"abcxy"]
+    assert "may have changed" in caplog.text
 
 
 def test_parallel_steps_may_share_a_client_a_lock_and_a_logger(house, caplog) -> None:
@@ -337,7 +313,7 @@ async def test_a_leftover_thread_does_not_change_the_data_of_a_retry(is_due, way
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_an_entry_that_a_thread_adds_during_another_steps_turn_is_not_taken_back(is_due, is_first) -> None:
+async def test_an_entry_that_a_thread_adds_during_another_steps_turn_is_kept(is_due, is_first) -> None:
     is_in_turn, has_added = threading.Event(), threading.Event()
 
     async def body(ctx: Context) -> list[str]:

@@ -109,10 +109,7 @@ class RetryArguments:
                 else:
                     known_bound[id(value)] = self._read_bound(step, value)
                 bound.append((name, known_bound[id(value)]))
-            step.watch(watched := Watched(explicit, uses, bound, _cells(step.function, bound), []))
-            if not step.kind.is_async:
-                for additions in watched.followed():
-                    additions.has_threads = True
+            step.watch(Watched(explicit, uses, bound, _cells(step.function, bound), []))
 
     def count_references(self, steps: Iterable[Step]) -> None:
         """Call this last, because fingerprints and snapshots refer to the data."""
@@ -141,7 +138,7 @@ class RetryArguments:
         uses: dict[int, Use] = {}
         for value in values:
             if (use := self._use_of(value)) is None:
-                use = Use(value, step.completion_id, not step.kind.is_async)
+                use = Use(value, step.completion_id)
                 self._uses[id(value)] = ref(use)
             elif use.first_step != step.completion_id:
                 use.share()
@@ -231,12 +228,6 @@ class RetryArguments:
     def is_renewable(self, value: object) -> bool:
         """Return whether this is mutable data, which a replay would build again."""
         return holds_mutable_data(None, [value], self._app) and not self._lasting.may_hold(value)
-
-    def take_back_additions(self, step: Step) -> None:
-        """Call this before a retry runs on changed data. No retry is meant to find the lists of a module restored."""
-        for additions in () if step.watched is None else step.watched.followed():
-            if additions.has_entries_of(step.completion_id) and self.is_renewable(additions.part):
-                additions.take_back(step.completion_id)
 
     def _unread_data(self, step: Step) -> str:
         """Return the name of mutable data in a step that began alone, or else ""."""

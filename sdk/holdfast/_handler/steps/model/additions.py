@@ -3,6 +3,8 @@
 A replay would lose the entries of the steps that have succeeded, and a retry in place would repeat those of the failed
 one. So the lengths are compared around each turn of an ``async def`` step. A thread has no turns. Its entries count as
 the failed step's, unless the container behaves like one in which steps collect their results.
+
+No entry is ever removed for a retry, because it may record work that is done, such as a mail that was sent.
 """
 
 from __future__ import annotations
@@ -21,33 +23,19 @@ FOLLOWED_MAX = 32
 class Additions:
     """Those to one container, since the first of the steps that hold it began. The keys are completion ids."""
 
-    __slots__ = (
-        "_at_failure",
-        "_entries",
-        "_explained",
-        "_first_length",
-        "_is_list",
-        "_may_hold_results",
-        "_was_shortened",
-        "has_threads",
-        "part",
-    )
+    __slots__ = ("_added", "_at_failure", "_explained", "_first_length", "_may_hold_results", "part")
 
     def __init__(self, part: Any, first_length: int) -> None:
         self.part = part
-        self._is_list = type(part) is list
         self._first_length = self._explained = first_length  # The latter grows with the entries of the turns.
         self._may_hold_results = not first_length
-        self._entries: dict[int, list[Any]] = {}  # Of other containers than lists, only their number is known.
+        self._added: dict[int, int] = {}  # the number of entries from the turns of each step
         self._at_failure: dict[int, int] = {}  # the length, if all entries until then may be the failed step's
-        self._was_shortened = False  # by `take_back`
-        self.has_threads = False
-        """Whether a ``def`` step holds it, whose entries may arrive during another step's turn."""
 
     def note_turn(self, step: int, length_before: int) -> None:
-        added = self.part[length_before:] if self._is_list else [None] * (len(self.part) - length_before)
-        self._entries.setdefault(step, []).extend(added)
-        self._explained += len(added)
+        added = len(self.part) - length_before
+        self._added[step] = self._added.get(step, 0) + added
+        self._explained += added
 
     def note_end(self) -> None:
         """Call this when a step gets its result."""
@@ -57,30 +45,11 @@ class Additions:
         if not self._may_hold_results:
             self._at_failure[step] = len(self.part)
 
-    def has_entries_of(self, step: int) -> bool:
-        return step in self._entries
-
     def has_others_than(self, failed: int) -> bool:
         """Return whether a replay may lose entries that the retry of this step would not add again."""
-        if own := self._entries.get(failed):
-            return len(self.part) > self._first_length + len(own)
+        if own := self._added.get(failed):
+            return len(self.part) > self._first_length + own
         return self._explained > self._first_length or len(self.part) > self._at_failure.get(failed, -1)
-
-    def take_back(self, failed: int) -> None:
-        """Remove what a step has appended to a list, if it is known who has added each entry."""
-        if not self._is_list or self.has_threads or len(self.part) != self._explained:
-            return
-        rows = self.part
-        for entry in self._entries.pop(failed, ()):
-            if (index := next((n for n in reversed(range(len(rows))) if rows[n] is entry), None)) is not None:
-                del rows[index]
-                self._explained -= 1
-                self._was_shortened = True
-
-    @property
-    def lacks_only_taken_entries(self) -> bool:
-        """Whether `take_back` explains why entries are gone."""
-        return self._was_shortened and len(self.part) >= self._explained
 
 
 @coroutine

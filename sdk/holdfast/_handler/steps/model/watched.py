@@ -59,12 +59,11 @@ UNCHANGED, UNPROVEN, KEPT, DOUBTFUL, CHANGED = Verdict
 class Use:
     """Exists for as long as unfinished steps hold a value."""
 
-    __slots__ = ("__weakref__", "additions", "first_length", "first_step", "has_thread", "is_shared", "reference")
+    __slots__ = ("__weakref__", "additions", "first_length", "first_step", "is_shared", "reference")
 
-    def __init__(self, value: Any, first_step: int, has_thread: bool) -> None:
+    def __init__(self, value: Any, first_step: int) -> None:
         self.reference = (value,)  # This keeps the value's id from being used again.
         self.first_step = first_step  # a completion id
-        self.has_thread = has_thread  # That step is a plain ``def``.
         self.first_length = len(value) if type(value) in CONTAINERS else None
         self.is_shared = False  # Several steps have held it at the same time.
         self.additions: Additions | None = None  # of a container that is shared
@@ -74,7 +73,6 @@ class Use:
             self.is_shared = True
             if self.first_length is not None:
                 self.additions = Additions(self.reference[0], self.first_length)
-                self.additions.has_threads = self.has_thread
 
 
 @dataclass(eq=False)
@@ -128,7 +126,7 @@ class BoundValue:
         if not (use or self.uses[id(self.value)]).is_shared:
             return UNPROVEN if change is Change.FILLED else CHANGED if is_certain else DOUBTFUL
         additions = None if use is None else use.additions
-        if change is Change.OVERWRITTEN and not (additions and additions.lacks_only_taken_entries):
+        if change is Change.OVERWRITTEN:
             return DOUBTFUL
         return KEPT if additions is None or additions.has_others_than(failed) else UNPROVEN
 

@@ -28,7 +28,7 @@ class ErrorOrigins:
     """The errors that one attempt has delivered to its handler, or has undone a saga for."""
 
     setbacks = 0
-    """How many results were failures, and how many steps and calls the handler has given up."""
+    """How many results were failures, how many steps and calls were given up, and how many waits timed out."""
 
     def __init__(self) -> None:
         self._origins: dict[int, _Origin] = {}  # By the error's id, oldest first.

@@ -10,6 +10,7 @@ from functools import lru_cache
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from itertools import takewhile
 from types import CodeType, FrameType
+from typing import Any, NamedTuple
 
 SITES_MAX = 1_000
 """Most functions, and most places in them, whose analysis is cached."""
@@ -21,6 +22,9 @@ _LOCALS = frozenset(("LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_CHECK"))
 _CONSTANTS = frozenset(("LOAD_CONST", "LOAD_SMALL_INT"))
 _FORMATS = frozenset(("CONVERT_VALUE", "FORMAT_SIMPLE", "FORMAT_VALUE"))
 _TEST_ENDINGS = ("TO_BOOL", "UNARY_NOT", "IF_FALSE", "IF_TRUE", "_OR_POP")
+_KEY_FUNCTIONS = frozenset(("format", "str", "uuid3", "uuid5"))
+_KEY_OPERATIONS = frozenset(("BUILD_STRING", "FORMAT_WITH_SPEC", *_FORMATS, *_ATTRIBUTES))
+_VARIABLES = frozenset(("LOAD_DEREF", *_LOCALS))
 
 Callee = tuple[str, ...]
 """A variable and its attributes, such as ``("self", "ctx", "run")``."""
@@ -119,6 +123,70 @@ def is_literal_name(code: CodeType, offset: int, name: str, has_item: bool) -> b
         return False
     first, *others = instructions[instructions.index(methods[-1]) + 1 : index] or methods
     return first.opname == "LOAD_CONST" and first.argval == name and (has_item or not others)
+
+
+class _Operation(NamedTuple):
+    name: str
+    argument: Any
+    effect: int  # on the depth of the stack
+    offset: int
+
+
+@lru_cache(maxsize=SITES_MAX)
+def is_combined_with_variable(code: CodeType, offset: int) -> bool:
+    """Return whether the result of the call at ``offset`` goes into one string or UUID together with a variable.
+
+    Neither the context nor a module's variable counts, since those are the same in each round of a loop.
+    """
+    operations = _operations(code)
+    end = sum(each.offset <= offset for each in operations) - 1
+    own = {each.argument for each in _expression(operations, end) if each.name in _VARIABLES}
+    depth = 0  # of the stack above the result
+    for index, current in enumerate(operations[end + 1 :], end + 1):
+        depth += current.effect
+        if depth > 0 or current.name in _PADDING:
+            continue
+        depth = 0  # This operation has used the result, and its own takes that place.
+        parts = [each for each in _expression(operations, index) if each.name not in _PADDING]
+        if not parts or any("JUMP" in each.name for each in parts):
+            return False
+        if current.name in _CALLS:
+            callee = [parts[0], *takewhile(lambda each: each.name in _ATTRIBUTES, parts[1:])]
+            if callee[-1].name in _CONSTANTS or callee[-1].argument not in _KEY_FUNCTIONS:
+                return False
+            parts = parts[len(callee) :]
+        elif current.name not in _KEY_OPERATIONS and (current.name, current.argument) != ("BINARY_OP", "+"):
+            return False
+        if any(each.name in _VARIABLES and each.argument not in own for each in parts):
+            return True
+    return False
+
+
+def _operations(code: CodeType) -> list[_Operation]:
+    """Return the instructions, with each that names two variables split in two. It has one position for both."""
+    operations: list[_Operation] = []
+    for each in dis.get_instructions(code):
+        effect = dis.stack_effect(each.opcode, each.arg, jump=False)
+        if each.opname.count("_FAST") == 2:
+            for verb, name in zip(each.opname.split("_FAST", 1), each.argval, strict=True):
+                loads = "LOAD" in verb
+                operations.append(
+                    _Operation("LOAD_FAST" if loads else "STORE_FAST", name, 1 if loads else -1, each.offset)
+                )
+        else:
+            argument = each.argrepr if each.opname == "BINARY_OP" else each.argval
+            operations.append(_Operation(each.opname, argument, effect, each.offset))
+    return operations
+
+
+def _expression(operations: list[_Operation], end: int) -> list[_Operation]:
+    """Return the operations that compute the value which the one at ``end`` leaves on the stack."""
+    depth = 0
+    for start in range(end, -1, -1):
+        depth += operations[start].effect
+        if depth > 0:
+            return operations[start : end + 1]
+    return []
 
 
 @lru_cache(maxsize=SITES_MAX)

@@ -4,8 +4,9 @@ One name gives one UUID, so a provider would ignore the second payment of a loop
 because that would part a refund from its charge. These draws repeat a reference on purpose, and are left alone:
 
 * a computed name, or another ``item``;
+* a draw that is combined with a variable, and so is only a part of the key;
 * a draw at another place than the name's first, as for a refund or an inquiry;
-* a draw after some work has failed or was given up, as in a retry;
+* a draw after some work has failed or was given up, or a wait has timed out, as in a retry;
 * the draws of one step, in any of its executions.
 """
 
@@ -19,7 +20,7 @@ import msgspec
 
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.core import Core
-from holdfast._handler.checks.call_sites import is_literal_name, position_at
+from holdfast._handler.checks.call_sites import is_combined_with_variable, is_literal_name, position_at
 from holdfast._handler.diagnostics.location import OWNERS, innermost
 from holdfast._handler.diagnostics.warnings import warn_once
 from holdfast._handler.journal.mistakes import stop_for_mistake
@@ -63,10 +64,13 @@ class RepeatedDraws:
             return
         if journal.rules < MISTAKE_RULES or not is_literal_name(frame.f_code, frame.f_lasti, name, item is not None):
             return
+        if is_combined_with_variable(frame.f_code, frame.f_lasti):
+            return
         problem = (
-            f"ctx.uuid({name!r}) is drawn again, in {innermost(frame)}, so the other system would take this work for a "
-            f'repeat. Number the name, as in ctx.uuid(f"{name} {{number}}" if number else "{name}"), which keeps the '
-            "first reference of this run. If you want the same UUID, draw it once and keep it in a variable"
+            f"ctx.uuid({name!r}) is drawn again, in {innermost(frame)}, and gives the same UUID. Is this the same work "
+            "again, as in a retry? Then draw it once, before the loop, and keep it in a variable. Or is it new work, "
+            "which the other system would take for a repeat? Then number the name, as in "
+            f'ctx.uuid(f"{name} {{number}}" if number else "{name}"), which keeps the first reference of this run'
         )
         if draws is None:
             stop_for_mistake(journal, problem)
@@ -74,7 +78,10 @@ class RepeatedDraws:
             draws.origin.refusal = UsageError(problem)
             raise draws.origin.refusal
         else:
-            warn_once("a step draws a name of ctx.uuid again, in %s: put the item's id or number into the name")
+            warn_once(
+                "a step draws a name of ctx.uuid again, in %s: for the same work, draw it once before the loop; for "
+                "new work, put the item's id or number into the name"
+            )
 
     def _can_pause(self, origin: StepOrigin) -> bool:
         """Return False for a step that an error would fail for good, so that its handler might fall back or undo."""

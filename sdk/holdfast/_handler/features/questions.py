@@ -74,7 +74,7 @@ class Questions:
         expires_at_ms = None
         if timeout_ms is not None:
             error = unanswered(f"it timed out after {timeout_ms / 1000:g} s", TIMED_OUT)
-            expires_at_ms = self._clock.sleep(timeout_ms, _Timeout(future, error))
+            expires_at_ms = self._clock.sleep(timeout_ms, _Timeout(future, error, self._invocation))
         # An item's keys are sorted, but a form shows the fields in the schema's order. So the schema is encoded apart.
         schema: Any = msgspec.Raw(msgspec.json.encode(schema_of(serde)))
         question = Question(future.awakeable_id, message, schema, expires_at_ms, has_exact_names(serde))
@@ -110,15 +110,18 @@ class Questions:
 class _Timeout:
     """The `Waiter` of a question's timer, which fails the answer."""
 
-    def __init__(self, answer: DurableFuture[Any], error: Unanswered) -> None:
+    def __init__(self, answer: DurableFuture[Any], error: Unanswered, invocation: Invocation) -> None:
         self._answer = answer
         self._error = error
+        self._invocation = invocation
 
     @property
     def awaited(self) -> bool:
         return self._answer.awaited
 
     def complete(self, notification: pb.Notification) -> None:
+        if not self._answer.done():
+            self._invocation.error_origins.setbacks += 1
         self._answer.fail(self._error)
 
     def fail(self, error: BaseException) -> None:

@@ -451,6 +451,8 @@ class _Timer:
     def complete(self, notification: pb.Notification) -> None:
         self._clock.slept(self.due_ms)
         if not self._handle.cancelled():
+            if sleeping_future(self._handle) is None:  # It is a timeout.
+                self._loop.invocation.error_origins.setbacks += 1
             self._loop.call_soon(run_timer, self._handle)
 
     def fail(self, error: BaseException) -> None:

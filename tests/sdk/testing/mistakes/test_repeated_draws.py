@@ -1,11 +1,12 @@
 """A line that draws a literal name of ``ctx.uuid`` again pauses the invocation before the reference is used."""
 
 import asyncio
-from contextlib import nullcontext
+import uuid
+from contextlib import nullcontext, suppress
 
 import pytest
 
-from holdfast import Context, Service, TerminalError, saga
+from holdfast import Context, Event, Service, TerminalError, saga
 from holdfast.testing import Engine, HandlerFailed
 from tests.sdk.testing.mistakes.rig import act, begin_under_earlier_rules, effects, finishes, stops
 
@@ -60,7 +61,15 @@ async def beside_timers(ctx: Context) -> None:
         timer.cancel()
 
 
-@pytest.mark.parametrize("code", [in_loop, in_thread, in_condition, in_helper, from_helper, beside_timers])
+async def between_sleeps(ctx: Context) -> None:
+    for _ in range(3):
+        await ctx.run(act, f"charge-{ctx.uuid('charge')}")
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(
+    "code", [in_loop, in_thread, in_condition, in_helper, from_helper, beside_timers, between_sleeps]
+)
 async def test_the_second_draw_stops_the_handler(code):
     assert len(await stops(code, PROBLEM)) == 1
 
@@ -196,6 +205,17 @@ async def retries_after_timeout(ctx: Context) -> None:
             continue
 
 
+async def builds_keys(ctx: Context) -> None:
+    for item in "ab":
+        await ctx.run(act, f"{ctx.uuid('payout')}-{item}")
+        await ctx.run(act, str(uuid.uuid5(ctx.uuid("fee"), item)))
+
+
+async def builds_keys_in_steps(ctx: Context) -> None:
+    for item in "ab":
+        await ctx.run(lambda item: act(f"{ctx.uuid('order')}:{item}"), item)
+
+
 async def retries_step(ctx: Context) -> None:
     def charge() -> None:
         for _ in range(2):
@@ -218,10 +238,38 @@ async def retries_step(ctx: Context) -> None:
         retries,
         retries_after_timeout,
         retries_step,
+        builds_keys,
+        builds_keys_in_steps,
     ],
 )
 async def test_a_correct_program_finishes(code, replay):
     await finishes(code, bank, replay=replay)
+
+
+WAITS = {
+    "signal": lambda ctx: asyncio.wait_for(ctx.signal("paid", str), 1),
+    "shielded awakeable": lambda ctx: asyncio.wait_for(asyncio.shield(ctx.awakeable(str)), 1),
+    "asyncio.wait": lambda ctx: asyncio.wait([ctx.signal("paid", str)], timeout=1),
+    "event": lambda ctx: ctx.wait_for(Event("paid")["order"], timeout=1),
+    "question": lambda ctx: ctx.ask("Paid?", bool, timeout=1),
+}
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize("wait", WAITS)
+async def test_work_may_be_sent_again_after_a_wait_has_timed_out(wait, replay):
+    async def code(ctx: Context) -> None:
+        for _ in range(3):
+            await ctx.run(act, str(ctx.uuid("charge")))
+            with suppress(TimeoutError, TerminalError):
+                await WAITS[wait](ctx)
+
+    await finishes(code, replay=replay)
+    assert effects == effects[:1] * 3
+
+
+async def test_the_error_offers_the_same_reference_before_new_ones():
+    await stops(in_loop, "the same work again.*before the loop.*new work.*number the name")
 
 
 async def in_steps(ctx: Context) -> None:

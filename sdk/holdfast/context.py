@@ -336,7 +336,9 @@ class Step(Protocol):
     * the step began alone, and fails beside the steps of a cancellation's cleanup.
 
     A replay would lose the entries that other steps have added to an object which the failed step holds too. So if
-    there are any, and nothing was removed or replaced, the retry runs without a replay, and the app logs a warning.
+    there are any, the retry runs without a replay, and the app logs a warning. It then sees what was removed or
+    replaced in shared objects too. The replay still comes, with a warning about those entries, if the failed step
+    must have made a change, or if the other steps have ended before its retry is due.
     The failed execution's own entries stay, so the retry may add them a second time. The entries of a thread count as
     the failed step's if the container was not empty at first, and has grown neither before another step's success nor
     after the failure.
@@ -483,7 +485,9 @@ class Context(ABC):
         must pass the index of an ``item`` in its list, and gets a value that belongs to that item's call.
 
         In a loop, put the item's id or number into the name. A line that draws the same literal name again pauses the
-        invocation with a `UsageError`, unless a step or call has failed or was given up since, as in a retry.
+        invocation with a `UsageError`, unless it may be a retry: since the last draw, a step or call has failed or was
+        given up, or a wait has timed out. It may also combine the draw with a local variable, in an f-string or with
+        ``uuid5``. For any other repeat of the same work, draw the UUID once, before the loop.
 
         Inside a step, a UUID without a name belongs to that step, and is the same in each of its executions.
 

@@ -52,6 +52,6 @@ def test_only_a_variable_in_the_same_key_counts(key, statement):
 
     names = {"PREFIX": "charge", "uuid5": uuid.uuid5, "send": lambda *args, **kwargs: ""}
     line = statement.replace("KEY", key).replace("DRAW", 'ctx.uuid("charge")')
-    exec(f"def code(ctx, uuid, row):\n    for item in 'a':\n        {line}", names)
+    exec(f"def code(ctx, uuid, row):\n    for item in 'a':\n        {line}", names)  # noqa: S102
     names["code"](SimpleNamespace(uuid=draw, key="k"), uuid, SimpleNamespace(id=1))
     assert found == [key in PARTS]

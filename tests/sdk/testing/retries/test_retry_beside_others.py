@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -71,6 +72,68 @@ def test_each_step_of_a_fan_out_keeps_what_it_has_collected(house, first, adds_f
         house.ledger += sorted(results)
 
     assert (house.run(body), house.starts) == (["a", "b", *["b"] * adds_first, "c", *first], 1)
+
+
+@pytest.mark.parametrize("failing", [0, 2], ids=["before the others collect", "afterwards"])
+@pytest.mark.parametrize("way", ["counter", "status"])
+def test_an_overwritten_value_loses_nothing_that_others_have_collected(house, caplog, way, failing) -> None:
+    async def body(ctx: Context) -> None:
+        results, counts = dict[int, str](), {"calls": 0}
+
+        async def fetch(number: int) -> None:
+            if way == "counter":
+                counts["calls"] += 1
+            else:
+                results[number] = "started"
+            await asyncio.sleep(number * 5)
+            if number == failing:
+                fail_once()
+            results[number] = "done"
+
+        await asyncio.gather(*(ctx.run(fetch, number) for number in range(4)))
+        house.ledger += sorted(results.items())
+
+    assert house.run(body) == [(number, "done") for number in range(4)]
+    assert "may have changed" in caplog.text
+
+
+@pytest.mark.parametrize("seconds", [0, 0.2], ids=["before the failure", "during the back-off"])
+@pytest.mark.parametrize("collects", [False, True])
+def test_a_replay_warns_if_it_loses_what_finished_steps_have_collected(house, caplog, collects, seconds) -> None:
+    async def body(ctx: Context) -> None:
+        results = list[str]()
+
+        async def collect() -> None:
+            await asyncio.sleep(seconds)
+            results.extend(["collected"] * collects)
+
+        async def send() -> None:
+            results.append("sent")
+            await asyncio.sleep(0.1)
+            fail_once()
+
+        await asyncio.gather(ctx.run(collect), ctx.run(send))
+        house.ledger += results
+
+    assert house.run(body) == ["sent"]
+    assert caplog.text.count("may lose what other steps have added to 'results'") == collects
+
+
+def test_a_filled_cache_does_not_let_a_retry_run_on_overwritten_data(house) -> None:
+    async def body(ctx: Context) -> None:
+        batch = SimpleNamespace(rows=[1, 2], cache=None)
+
+        async def send() -> None:
+            batch.cache = "filled"
+            house.note(batch.rows.pop())
+            fail_once()
+
+        async def mail() -> int:
+            return await asyncio.sleep(20, len(batch.rows))
+
+        await asyncio.gather(ctx.run(send), ctx.run(mail))
+
+    assert house.run(body) == [(0, 2), (20, 2)]
 
 
 def test_a_neighbours_entry_stays_although_that_step_is_still_running(house) -> None:

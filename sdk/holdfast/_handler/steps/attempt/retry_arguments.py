@@ -51,6 +51,7 @@ from holdfast._handler.steps.attempt.tool_closures import ToolClosures, changed_
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.watched import (
     CHANGED,
+    COLLECTED,
     DOUBTFUL,
     KEPT,
     UNCHANGED,
@@ -203,7 +204,8 @@ class RetryArguments:
             if may_have_changed(argument, self._app) and not self._lasting.includes(argument.value):
                 return CHANGED, name_of(argument, step.function)
         found = [(self._verdict_on(value, step), name) for name, value in step.watched.bound]
-        return max((each for each in found if each[0] is not UNCHANGED), default=(UNCHANGED, ""))
+        verdict, name = max((each for each in found if each[0] is not UNCHANGED), default=(UNCHANGED, ""))
+        return KEPT if verdict is COLLECTED else verdict, name
 
     def _verdict_on(self, bound: BoundValue, step: Step) -> Verdict:
         if self._lasting.includes(bound.value):
@@ -228,6 +230,14 @@ class RetryArguments:
     def is_renewable(self, value: object) -> bool:
         """Return whether this is mutable data, which a replay would build again."""
         return holds_mutable_data(None, [value], self._app) and not self._lasting.may_hold(value)
+
+    def name_of_collected(self, step: Step) -> str:
+        """Return the name of a variable whose entries from other steps a replay may lose, or else ""."""
+        for name, value in () if step.watched is None else step.watched.bound:
+            for additions in value.followed():
+                if additions.has_grown_by_others(step.completion_id) and self.is_renewable(additions.part):
+                    return name
+        return ""
 
     def _unread_data(self, step: Step) -> str:
         """Return the name of mutable data in a step that began alone, or else ""."""

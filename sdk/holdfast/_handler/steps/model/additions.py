@@ -45,6 +45,10 @@ class Additions:
         if not self._may_hold_results:
             self._at_failure[step] = len(self.part)
 
+    def has_grown_by_others(self, failed: int) -> bool:
+        """Like `has_others_than`, but only if there are more entries than at first."""
+        return len(self.part) > self._first_length and self.has_others_than(failed)
+
     def has_others_than(self, failed: int) -> bool:
         """Return whether a replay may lose entries that the retry of this step would not add again."""
         if own := self._added.get(failed):

@@ -11,6 +11,8 @@ for the retry, so that wait has a limit unless the failed step must have made th
     FILLED                               UNPROVEN                         likewise
     none, but not all can be read        UNPROVEN                         UNPROVEN
 
+A shared container to which other steps have added is COLLECTED, whatever else has happened to it.
+
 A replay repeats the handler's own changes, so those don't count: `HandlerTurns` compares the values whenever the
 handler runs. A change that may be the handler's is at most DOUBTFUL.
 """
@@ -46,6 +48,8 @@ class Verdict(IntEnum):
     """A replay may lose what other steps have collected. So the retry runs at once, with a warning."""
     DOUBTFUL = auto()
     """Data is gone, perhaps through another step or the handler. The retry waits for a limited time."""
+    COLLECTED = auto()
+    """Like KEPT, but the entries of other steps were seen in a container. Losing those is worse than a doubt."""
     CHANGED = auto()
 
     @property
@@ -53,7 +57,7 @@ class Verdict(IntEnum):
         return self in (UNPROVEN, DOUBTFUL)
 
 
-UNCHANGED, UNPROVEN, KEPT, DOUBTFUL, CHANGED = Verdict
+UNCHANGED, UNPROVEN, KEPT, DOUBTFUL, COLLECTED, CHANGED = Verdict
 
 
 class Use:
@@ -126,6 +130,8 @@ class BoundValue:
         if not (use or self.uses[id(self.value)]).is_shared:
             return UNPROVEN if change is Change.FILLED else CHANGED if is_certain else DOUBTFUL
         additions = None if use is None else use.additions
+        if additions is not None and additions.has_grown_by_others(failed):
+            return COLLECTED
         if change is Change.OVERWRITTEN:
             return DOUBTFUL
         return KEPT if additions is None or additions.has_others_than(failed) else UNPROVEN

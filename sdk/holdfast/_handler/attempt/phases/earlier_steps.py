@@ -9,6 +9,7 @@ from holdfast._handler.attempt.core import Core
 from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
 from holdfast._handler.runners.ending import is_retried
 from holdfast._handler.runners.runner import Outcome
+from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.retry_rules import restore_failures
 from holdfast._handler.steps.reports.reporting import notes_of
 from holdfast_proto import endpoint_pb2 as ep
@@ -23,16 +24,17 @@ def continue_earlier_steps(attempt: Attempt, core: Core, outcome: Outcome | None
         if recorded := core.opening.failed_steps:
             restore_failures(issuer.new_steps, recorded)
         _restore_progress(attempt)
-    if detached := environment.steps.detached.take(invocation, environment):
+    detached = environment.steps.detached.take(invocation, environment)
+    if attempt.opening.request_response:
+        detached = _with_sent_results(core, outcome, detached)
+    if detached:
         if outcome is not None and is_retried(outcome, journal):  # The next attempt may reach the others.
             issued = {step.completion_id for step in issuer.new_steps}
             if unreached := [step for step in detached if step.completion_id not in issued]:
                 environment.steps.detached.keep(invocation, unreached)
             detached = [step for step in detached if step.completion_id in issued]
-        # State and the time may differ from what a lost attempt has read, and could not record.
-        may_differ = bool(invocation.key) or core.clock.was_read
         adoption = attempt.create_steps().create_adoption()
-        issuer.new_steps = adoption.match(invocation, detached, issuer.new_steps, may_differ)
+        issuer.new_steps = adoption.match(invocation, detached, issuer.new_steps, _may_differ(core))
     if recorded:
         issuer.new_steps = attempt.create_steps().create_retries().continue_back_offs(issuer.new_steps, recorded)
     if journal.urgent and core.opening.follows_failure:
@@ -40,6 +42,23 @@ def continue_earlier_steps(attempt: Attempt, core: Core, outcome: Outcome | None
     if attempt.turns is not None:
         attempt.turns.replayed(issuer.new_steps)
     return bool(detached)
+
+
+def _may_differ(core: Core) -> bool:
+    """State and the time may differ from what a lost attempt has read, and could not record."""
+    return bool(core.invocation.key) or core.clock.was_read
+
+
+def _with_sent_results(core: Core, outcome: Outcome | None, detached: list[Step]) -> list[Step]:
+    """Put the steps whose results were sent in an earlier response, and not recorded, ahead of the detached ones."""
+    sent, journal = core.environment.steps.sent_results, core.journal
+    if core.invocation.id not in sent:
+        return detached
+    taken = {step.completion_id for step in detached}
+    issued = [step for step in core.steps.new_steps if step.completion_id not in taken]
+    is_replayed = journal.failure is None and not (outcome is not None and is_retried(outcome, journal))
+    found = sent.find(core.invocation, core.opening, issued, may_differ=_may_differ(core), is_replayed=is_replayed)
+    return found + detached
 
 
 def _restore_progress(attempt: Attempt) -> None:

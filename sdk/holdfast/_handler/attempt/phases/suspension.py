@@ -59,7 +59,8 @@ def suspend_if_idle(attempt: Attempt, runner: Runner) -> None:
 
 def _unrecorded_waiters(attempt: Attempt, steps: AttemptSteps) -> list[Waiter]:
     """Return the waiters of the results that were sent, and have not come back."""
-    return [waiter for waiter in map(attempt.journal.completions.waiter, steps.proposed) if waiter is not None]
+    waiters = (attempt.journal.completions.waiter(step.completion_id) for step in steps.proposed)
+    return [waiter for waiter in waiters if waiter is not None]
 
 
 def suspend(attempt: Attempt) -> None:

@@ -26,6 +26,10 @@ class EmittedItems:
         self._file: IO[bytes] | None = None  # the others, each after its length
         self._size = 0
 
+    @property
+    def size_bytes(self) -> int:
+        return self._size
+
     def add(self, item: bytes) -> None:
         self._size += len(item) + ITEM_OVERHEAD_BYTES
         if not self.is_complete:

@@ -21,6 +21,7 @@ from holdfast._handler.steps.process.execution import STEP_ATTEMPT, Execution, G
 from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.isolation import Isolation
 from holdfast._handler.steps.process.local_limits import LocalLimits
+from holdfast._handler.steps.process.sent_results import SentResults
 from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._handler.steps.process.task_search import TaskSearch
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX
@@ -75,6 +76,7 @@ class StepExecutor:
         self.abandoned = AbandonedThreads()
         self.hard_limit: HardLimit | None = None
         self.detached = DetachedSteps(self)
+        self.sent_results = SentResults(loop.time)
         self.isolation.is_outcome_at_risk = self.detached.risk_unknown_outcome
         self.on_wait: Callable[[Step, Pool], None] = lambda step, pool: None
         self.on_late: Callable[[Step], None] = lambda step: None

@@ -1,0 +1,192 @@
+"""In request-response mode, a leader is lost with a whole response, before it has stored the results in it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from holdfast import Cancelled, Context, ObjectContext, Service, VirtualObject, asgi, emit
+from holdfast._handler.steps.process import sent_results
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.journal.framing import SIGNAL_CANCEL, encode_frame, split_frames
+from holdfast_proto.journal.framing import MessageType as M
+from tests.sdk.test_http_apps import opening, post
+
+shop = Service("shop")
+cart = VirtualObject("cart")
+effects: list[str] = []
+CANCEL = encode_frame(M.SIGNAL, pb.Notification(signal_id=SIGNAL_CANCEL, void=pb.Void()).SerializeToString())
+COMMANDS = (M.RUN, M.SLEEP)
+REQUESTS_MAX = 10
+
+
+def act(name: str) -> str:
+    effects.append(name)
+    return name
+
+
+@shop.handler
+async def order(ctx: Context) -> None:
+    await ctx.run(act, "charge")
+    try:
+        await ctx.sleep(100)
+    except Cancelled:
+        await ctx.run(act, "refund")
+        raise
+
+
+@shop.handler
+async def clean_up(ctx: Context) -> None:
+    try:
+        pass
+    finally:
+        await ctx.run(act, "release")
+        await ctx.run(act, "notify")
+
+
+@shop.handler
+async def pay(ctx: Context) -> None:
+    await ctx.run(act, "charge")
+
+
+@shop.handler
+async def pay_twice(ctx: Context) -> None:
+    await asyncio.gather(ctx.run(act, "charge"), ctx.run(act, "charge"))
+
+
+def speak() -> None:
+    emit(act("word"))
+
+
+@shop.handler
+async def chat(ctx: Context) -> None:
+    await ctx.run(speak)
+
+
+@cart.handler
+async def check_out(ctx: ObjectContext) -> None:
+    await ctx.run(act, "charge")
+    await ctx.run(act, "ship")
+
+
+class Run:
+    """Stands in for the nodes: it has one invocation's journal, and sends it with each request."""
+
+    def __init__(self, app: asgi.Application, path: str, invocation_id: str = "inv_1") -> None:
+        self._app, self._path, self._id = app, path, invocation_id
+        self.journal: list[bytes] = []
+        self.last_response = b""
+
+    async def request(self, *, stores: tuple[int, ...], **fields: Any) -> list[int]:
+        """Record only the response's frames of these types, and return the types of all."""
+        key = "a" if self._path.startswith("cart") else ""
+        head = opening(key, 1 + len(self.journal), invocation_id=self._id, request_response=True, **fields)
+        response = await post(self._app, f"/invoke/{self._path}", [head + b"".join(self.journal)])
+        self.last_response, frames = response.body, list(split_frames(response.body))
+        for code, _, body in frames:
+            if code in stores:
+                self.journal.append(_completion(body) if code == M.PROPOSE_RUN_COMPLETION else encode_frame(code, body))
+        return [code for code, _, _ in frames]
+
+    async def lose_response(self, stores: tuple[int, ...] = COMMANDS) -> None:
+        codes = await self.request(stores=stores)
+        assert (M.PROPOSE_RUN_COMPLETION in codes, codes[-1]) == (True, M.SUSPENSION)
+
+    async def finish(self, **fields: Any) -> None:
+        for _ in range(REQUESTS_MAX):
+            if M.END in await self.request(stores=(*COMMANDS, M.PROPOSE_RUN_COMPLETION), **fields):
+                return
+        raise AssertionError("the invocation does not end")
+
+
+def _completion(proposal: bytes) -> bytes:
+    result = pb.ProposeRunCompletionMessage.FromString(proposal)
+    notification = pb.Notification(completion_id=result.result_completion_id, value=pb.Value(content=result.value))
+    return encode_frame(M.RUN_COMPLETION, notification.SerializeToString())
+
+
+@pytest.fixture
+async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[asgi.Application]:
+    monkeypatch.setattr("holdfast._handler.steps.process.execution.LAG_SECONDS", 600)
+    effects.clear()
+    application = asgi.app([shop, cart], log_level=None)
+    yield application
+    await application.close()
+
+
+@pytest.mark.parametrize("losses", [1, 2])
+@pytest.mark.parametrize("stores", [COMMANDS, ()], ids=["the result", "the command too"])
+async def test_a_cancelled_handler_gets_the_success_that_was_lost(app, stores, losses) -> None:
+    run = Run(app, "shop/order")
+    await run.lose_response(stores)
+    run.journal.append(CANCEL)
+    for _ in range(losses - 1):
+        await run.lose_response(stores)
+    await run.finish()
+    assert effects == ["charge", "refund"]
+
+
+async def test_a_spared_cleanup_does_not_run_again(app) -> None:
+    run = Run(app, "shop/clean_up")
+    await run.lose_response()
+    run.journal.append(CANCEL)
+    await run.finish()
+    assert effects == ["release", "notify"]
+
+
+@pytest.mark.parametrize(("stores", "executions"), [(COMMANDS, 1), ((), 2)])
+async def test_a_step_runs_again_only_if_its_command_was_lost_too(app, stores, executions) -> None:
+    run = Run(app, "shop/pay")
+    await run.lose_response(stores)
+    await run.finish()
+    assert effects == ["charge"] * executions
+
+
+async def test_all_results_of_a_response_are_kept(app) -> None:
+    run = Run(app, "shop/pay_twice")
+    await run.lose_response()
+    await run.finish()
+    assert effects == ["charge", "charge"]
+
+
+async def test_the_items_of_a_step_are_sent_again_with_its_result(app) -> None:
+    run = Run(app, "shop/chat")
+    await run.lose_response()
+    await run.lose_response()
+    assert (effects, run.last_response.count(b'"word"')) == (["word"], 1)
+
+
+async def test_a_result_is_not_given_to_an_unrecorded_step_that_may_depend_on_state(app) -> None:
+    run = Run(app, "cart/check_out")
+    await run.lose_response(())
+    run.journal.append(CANCEL)
+    assert (await run.request(stores=())).count(M.PROPOSE_RUN_COMPLETION) == 1  # that of the cancellation's wait
+
+
+@pytest.mark.parametrize(
+    "other_run", [{"resets": [ep.ResetPoint(commands=2)]}, {"created_at_ms": 7}, {"history_start_ms": 7}]
+)
+async def test_another_run_with_the_same_id_executes_its_step(app, other_run) -> None:
+    run = Run(app, "shop/pay")
+    await run.lose_response()
+    await run.finish(**other_run)
+    assert effects == ["charge", "charge"]
+
+
+async def test_the_oldest_results_make_room_and_recorded_ones_take_none(app, monkeypatch) -> None:
+    monkeypatch.setattr(sent_results, "KEPT_BYTES_MAX", 2 * sent_results.OVERHEAD_BYTES + 100)
+    oldest, older, recorded, newest = (Run(app, "shop/pay", f"inv_{number}") for number in range(4))
+    await oldest.lose_response()
+    await older.lose_response()
+    await recorded.finish()
+    await newest.lose_response()
+    effects.clear()
+    await older.finish()
+    await newest.finish()
+    assert effects == []
+    await oldest.finish()
+    assert effects == ["charge"]

@@ -1,8 +1,10 @@
-"""In request-response mode, a leader is lost with a whole response, before it has stored the results in it."""
+"""In request-response mode, a leader is lost before it has stored the results of steps that have ended."""
 
 from __future__ import annotations
 
 import asyncio
+import threading
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -14,7 +16,8 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import SIGNAL_CANCEL, encode_frame, split_frames
 from holdfast_proto.journal.framing import MessageType as M
-from tests.sdk.test_http_apps import opening, post
+from tests.sdk.test_http_apps import Request, opening, post
+from tests.waiting import until
 
 shop = Service("shop")
 cart = VirtualObject("cart")
@@ -190,3 +193,40 @@ async def test_the_oldest_results_make_room_and_recorded_ones_take_none(app, mon
     assert effects == []
     await oldest.finish()
     assert effects == ["charge"]
+
+
+@pytest.mark.parametrize("kind", ["async def", "def with a timeout"])
+async def test_a_step_that_returns_just_as_its_request_is_lost_keeps_its_success(kind, monkeypatch) -> None:
+    monkeypatch.setattr("holdfast._handler.steps.process.execution.LAG_SECONDS", 600)
+    bank, loop, release, in_thread = Service("bank"), asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+
+    async def charge() -> None:
+        await release.wait()
+        act("charge")
+        lost.task.cancel()
+
+    def charge_in_thread() -> None:
+        in_thread.wait(60)
+        act("charge")
+
+    def lose_as_the_thread_ends() -> None:
+        loop.call_soon(lost.task.cancel)
+        in_thread.set()
+        time.sleep(0.1)  # The loop learns of the thread's end in its next pass, too.
+
+    @bank.handler
+    async def sell(ctx: Context) -> None:
+        await ctx.step(name="charge", **options)(function)
+
+    effects.clear()
+    function, options = (charge, {}) if kind == "async def" else (charge_in_thread, {"timeout": 60})
+    app = asgi.app([bank], log_level=None)
+    lost = Request(app, "/invoke/bank/sell", [opening("", request_response=True)])
+    await until(lambda: M.RUN in [code for code, _, _ in split_frames(lost.body)])
+    loop.call_soon(release.set if kind == "async def" else lose_as_the_thread_ends)
+    await until(lost.task.done)
+    run = Run(app, "bank/sell")
+    run.journal += [*(encode_frame(code, body) for code, _, body in split_frames(lost.body) if code == M.RUN), CANCEL]
+    codes = await run.request(stores=())
+    await app.close()
+    assert (effects, codes.count(M.PROPOSE_RUN_COMPLETION)) == (["charge"], 2)  # with that of the cancellation's wait

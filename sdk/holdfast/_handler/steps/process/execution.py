@@ -159,8 +159,7 @@ class Execution:
         return self._interruption is _RAISED or (self._call is not None and self._call.is_cut_short)
 
     @property
-    def _has_coroutine(self) -> bool:
-        """Whether its task runs the function, or has yet to call it."""
+    def has_coroutine(self) -> bool:
         return True
 
     @property
@@ -250,7 +249,7 @@ class Execution:
                 self._raise_interruption()
 
     def _raise_interruption(self) -> None:
-        if self._task is not None and self._has_coroutine and self._task.cancel():
+        if self._task is not None and self.has_coroutine and self._task.cancel():
             self._interruption = _RAISED
 
     def _wait_for(self, pool: Pool) -> None:
@@ -390,7 +389,7 @@ class GuardedExecution(Execution):
         return self._has_expired or self._is_overdue or self._timeout.expired()
 
     @property
-    def _has_coroutine(self) -> bool:
+    def has_coroutine(self) -> bool:
         return not (self._is_awaiting_thread or self._has_result)
 
     def end_thread_wait(self) -> None:

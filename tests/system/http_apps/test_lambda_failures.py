@@ -24,7 +24,7 @@ from holdfast import (
     record_progress,
     step_cancelled,
 )
-from holdfast._handler.steps.process import retry_rules
+from holdfast._handler.steps.process import retry_rules, sent_results
 from holdfast._serving.http.attempt_request import AttemptRequest
 from holdfast_proto.journal.framing import MessageType, split_frames
 from tests.cluster.real_node import start_node
@@ -199,8 +199,14 @@ def after_each_effect(outcome):
     return fault
 
 
+def forget_results(monkeypatch) -> None:
+    """Act as if each request reached a new process, as the one after a time-out does."""
+    monkeypatch.setattr(sent_results, "KEPT_BYTES_MAX", 0)
+
+
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
-def test_time_outs_use_up_the_attempts_of_a_step(node, platform, max_attempts):
+def test_time_outs_use_up_the_attempts_of_a_step(node, platform, max_attempts, monkeypatch):
+    forget_results(monkeypatch)
     platform.fault = after_each_effect(TIMED_OUT)
     assert node.done("call", "shop/remind", str(max_attempts)) == '"gave up"'
     assert len(effects) == max_attempts
@@ -212,9 +218,14 @@ def test_a_time_out_before_the_step_has_begun_does_not_end_it(node, platform):
     assert node.done("call", "shop/remind", "1") == '"sent"'
 
 
-def test_a_step_that_runs_at_most_once_is_not_repeated_when_its_connection_drops(node, platform):
+@pytest.mark.parametrize(("process", "answer"), [("another", '"unknown"'), ("the same", '"paid"')])
+def test_a_step_that_runs_at_most_once_is_not_repeated_when_its_connection_drops(
+    node, platform, monkeypatch, process, answer
+):
+    if process == "another":
+        forget_results(monkeypatch)
     platform.fault = after_each_effect(None)
-    assert (node.done("call", "shop/pay"), effects) == ('"unknown"', ["mail"])
+    assert (node.done("call", "shop/pay"), effects) == (answer, ["mail"])
 
 
 def test_a_step_that_runs_at_most_once_still_runs_after_its_request_was_throttled(node, platform):

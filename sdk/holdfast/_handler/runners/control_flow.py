@@ -8,7 +8,7 @@ from __future__ import annotations
 import dis
 from collections.abc import Collection, Iterable, Iterator
 from functools import lru_cache
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from math import inf
 from types import CodeType
 from typing import Any
@@ -40,8 +40,9 @@ class _Handlers:
             target = self.targets.get(instruction.offset)
             while target is not None and target not in handlers:  # The body of a `try` is no part of its handler.
                 target = self.targets.get(self._entries.get(target, target))
-            if target is not None and instruction.opname not in ("PUSH_EXC_INFO", "RERAISE"):
-                lines.add(instruction.positions.lineno)
+            line = instruction.positions.lineno
+            if target is not None and line is not None and instruction.opname not in ("PUSH_EXC_INFO", "RERAISE"):
+                lines.add(line)
         return frozenset(lines)
 
     def clauses(self, handler: int) -> Iterator[tuple[int, bool]]:
@@ -49,7 +50,7 @@ class _Handlers:
         following = self.openings[handler]
         for index, match in enumerate(self.instructions):
             if match.opname in _MATCHES and self.targets.get(match.offset) == handler:
-                header = takewhile(lambda each, at=following.offset: each.offset >= at, self.instructions[index::-1])
+                header = self.instructions[self.instructions.index(following) : index]
                 yield match.positions.lineno, any(each.argval in _CATCHING for each in header)
                 jump = next(each for each in self.instructions[index:] if each.opcode in dis.hasjrel)
                 following = next(each for each in self.instructions if each.offset >= jump.argval)
@@ -79,7 +80,7 @@ def catching_lines(code: CodeType) -> frozenset[int]:
     for handler in found.openings:
         for (first, catches), (end, _) in pairwise([*found.clauses(handler), (inf, False)]):
             if catches:
-                lines.update(line for line in found.lines({handler}) if line is not None and first <= line < end)
+                lines.update(line for line in found.lines({handler}) if first <= line < end)
                 break
     return frozenset(lines)
 

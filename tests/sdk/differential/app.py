@@ -7,12 +7,16 @@ from collections import defaultdict
 
 from holdfast import Context, serve
 from tests.sdk.differential.programs import Trace
-from tests.sdk.differential.worlds import service_for
+from tests.sdk.differential.worlds import QuickCallees, service_for
 
 SECOND = 0.002
 traces: defaultdict[int, Trace] = defaultdict(lambda: Trace(int))
 SERVICE = service_for(
-    traces, {"cancel_abandoned": True}, second=SECOND, inactivity_timeout=0 if "REPLAY" in os.environ else 600
+    traces,
+    {"cancel_abandoned": True},
+    QuickCallees,
+    second=SECOND,
+    inactivity_timeout=0 if "REPLAY" in os.environ else 600,
 )
 
 

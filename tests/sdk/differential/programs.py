@@ -46,12 +46,15 @@ class Trace:
     """Two timers were due at once, so that either order is right."""
     has_failed_group_after_cancel: bool = False
     """A deliberate difference, see docs/handlers/basics.md."""
+    has_call_past_cancel: bool = False
+    """Another one: the first cancellation stops a call also if asyncio would not pass it on to that."""
     has_cancel_taken_for_timeout: bool = False
     """asyncio lost the cancellation in a timeout that had expired and been survived. Holdfast passes it on."""
 
     @property
     def is_comparable(self) -> bool:
-        return not (self.has_tie or self.has_failed_group_after_cancel or self.has_cancel_taken_for_timeout)
+        is_deliberate = self.has_failed_group_after_cancel or self.has_call_past_cancel
+        return not (self.has_tie or is_deliberate or self.has_cancel_taken_for_timeout)
 
     def note(self, event: str) -> None:
         tenant = TENANT.get(None)

@@ -38,6 +38,14 @@ CASES_AT_ONCE = 200
 """With their calls, they stay below ``invoker.concurrent_attempts_max``, beyond which a program would start late."""
 CANCELLED = "`except Cancelled` runs"
 
+
+class QuickCallees(Interpreter):
+    """A cancellation waits for the callees' cleanup, unlike in asyncio. So these callees have none."""
+
+    async def call(self, name: str, seconds: int) -> None:
+        await self._world.call(["step", f"{name}s", seconds])
+
+
 # ---------------------------------------------------------------- plain asyncio
 
 
@@ -82,6 +90,7 @@ class PlainWorld:
     def __init__(self, trace: Trace) -> None:
         self._trace = trace
         self.has_cancelled = False
+        self.calls: list[tuple[int, int]] = []  # the seconds at which each began and ended
         self.signals: asyncio.Queue[str] = asyncio.Queue()
 
     def sleep(self, seconds: int) -> asyncio.Future[Any]:
@@ -101,9 +110,11 @@ class PlainWorld:
         return begin_step(self._trace, name, fails)
 
     def call(self, program: Program) -> asyncio.Future[Any]:
-        callee = asyncio.create_task(Interpreter(self, self._trace).callee(program), context=contextvars.Context())
+        callee = asyncio.create_task(QuickCallees(self, self._trace).callee(program), context=contextvars.Context())
         result = asyncio.shield(callee)
         result.add_done_callback(lambda _: callee.cancel())
+        began_s = self._trace.now_s()
+        result.add_done_callback(lambda _: self.calls.append((began_s, self._trace.now_s())))
         return result
 
     async def receive(self, timeout_s: int) -> str | None:
@@ -122,7 +133,7 @@ def run_on_asyncio(case: Case) -> Trace:
 
     async def run() -> None:
         world = PlainWorld(trace)
-        main = asyncio.create_task(Interpreter(world, trace, case.cancel_s).main(case.program))
+        main = asyncio.create_task(QuickCallees(world, trace, case.cancel_s).main(case.program))
         for at_s in case.cancel_s:
             loop.call_at(at_s, main.cancel)
         for number, at_s in enumerate(case.signal_s):
@@ -133,6 +144,7 @@ def run_on_asyncio(case: Case) -> Trace:
         if main.cancelled() and (world.has_cancelled or any(at_s <= loop.now_s for at_s in case.cancel_s)):
             trace.events[CANCELLED] = loop.now_s
         events.update(trace.events)
+        trace.has_call_past_cancel = any(began < min(case.cancel_s, default=0) < ended for began, ended in world.calls)
         while others := asyncio.all_tasks() - {asyncio.current_task()}:  # Some survive a cancellation.
             for task in others:
                 task.cancel()
@@ -235,7 +247,7 @@ async def play(engine: Engine, service: Service, cases: Sequence[Case]) -> list[
 
 async def run_on_holdfast(cases: Sequence[Case], replay: Any) -> list[Trace]:
     traces = [Trace(lambda: round((engine.now - start).total_seconds())) for _ in cases]
-    service = service_for(traces, {"cancel_abandoned": True})
+    service = service_for(traces, {"cancel_abandoned": True}, QuickCallees)
     async with Engine([service], replay=replay) as engine:
         start = engine.now
         for trace, id in zip(traces, await play(engine, service, cases), strict=True):

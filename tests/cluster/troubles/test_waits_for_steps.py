@@ -100,7 +100,7 @@ def test_the_advised_cancellation_leads_to_the_refund(shape: str, cancellations:
     async def scenario(rig: WatchedRig) -> None:
         rides = Rides(shape)
         await rides.start(rig)
-        await asyncio.sleep(110)
+        await asyncio.sleep(125)  # Until then, a cancellation would count as one with the deadline.
         [trouble] = await rig.troubles()
         [advised] = re.findall(r"`holdfast invocations cancel (\w+)`", trouble.remedy)
         for _ in range(cancellations):

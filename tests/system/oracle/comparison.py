@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
+from holdfast_proto.journal.journal_commands import CANCELLED_CALLS_WAIT
 from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.oracle.recording import Recording, Row, record
 
@@ -32,6 +33,8 @@ CONCURRENT = re.compile(r'"(together|in_any_order)"')
 """Matches the input of a program whose branches race for the positions in its journal."""
 BEGINS_A_CALL = re.compile(r'"begin"')
 """Matches the input of a program that starts a call and awaits it only at its end."""
+IS_CANCELLED = re.compile(r"^\S+/hold ")
+"""Matches the handler that is cancelled during a call. Unlike the previous release, this code waits for that call."""
 POSITIONS = re.compile(r"index|completion_?id", re.IGNORECASE)
 """Matches the columns and fields that depend on the order of a journal's commands."""
 AWAKEABLE_INDEXES = ("Index", "SignalIndex")
@@ -84,10 +87,14 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
     title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"
     unread = _pop_clock_notifications(journal)
-    if BEGINS_A_CALL.search(title) and stable["sys_invocation"][0].get("completion_result") == "failure":
+    has_failed = stable["sys_invocation"][0].get("completion_result") == "failure"
+    if (BEGINS_A_CALL.search(title) and has_failed) or IS_CANCELLED.search(title):
         unread += _pop_call_results(journal)
+    waits = [entry for entry in journal if entry["name"] == CANCELLED_CALLS_WAIT]
+    journal = [entry for entry in journal if entry not in waits]
     for table in ("sys_invocation", "sys_invocation_status"):
-        stable[table][0]["journal_size"] -= unread
+        stable[table][0]["journal_size"] -= unread + len(waits)
+        stable[table][0]["journal_commands_size"] -= len(waits)
     if CONCURRENT.search(title):
         journal = sorted((_without_positions(entry) for entry in journal), key=json.dumps)
     # Commands keep their order. A notification is stored when it arrives, so its place among them varies.

@@ -38,13 +38,14 @@ def apply_verdict(context: ApplyContext, command: GatheringVerdict) -> None:
             update.save(context, Status.SCHEDULED)
         case Verdict.END:
             value = None if command.failure else command.value
+            is_taken = held.phase is MemberPhase.IN_BATCH  # Otherwise the failure is the node's, as for a cancellation.
             lifecycle.finish(
                 context,
                 update,
                 value,
                 command.failure,
                 standing=command.standing_work,
-                reported=command.ending or Ending.ERROR,
+                reported=command.ending or (Ending.ERROR if is_taken else Ending.UNRECORDED),
             )
         case Verdict.ALONE:
             update.row = update.row.with_extras(membership=None)

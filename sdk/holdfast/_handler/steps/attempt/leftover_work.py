@@ -34,8 +34,11 @@ class LeftoverWork:
         """``is_renewable`` says whether a replay would protect a value. Call this after the step's error is freed."""
         if (watched := step.watched) is None:
             return False
-        if self._executor.abandoned.has_any(step.invocation.id, (step.completion_id,)) or self._may_have_tasks(step):
+        abandoned, invocation_id, steps = self._executor.abandoned, step.invocation.id, (step.completion_id,)
+        if abandoned.awaitable_jobs(invocation_id, steps) or self._may_have_tasks(step):
             return any(map(is_renewable, watched.values))
+        if abandoned.has_any(invocation_id, steps):  # The retry has already waited for that thread in vain.
+            return False
         return _has_foreign_threads() and any(map(is_renewable, watched.with_new_referrers()))
 
     def _may_have_tasks(self, step: Step) -> bool:

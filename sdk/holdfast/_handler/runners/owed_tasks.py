@@ -7,12 +7,15 @@ usual, but stops at a task that cleans up. That one stays owed, until it waits o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator
-from functools import cache, partial
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from functools import partial
 from typing import Any
 
+from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.cleanup_code import CleanupTest, waiting_frames, waits_in_cleanup
 from holdfast._handler.runners.loop import InvocationLoop
+from holdfast._handler.runners.open_calls import OpenCall
 from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.shields import LiveTasks
 from holdfast._handler.runners.tasks import DurableTask
@@ -31,15 +34,42 @@ def cleanup_tasks(tasks: LiveTasks) -> set[int]:
     return found
 
 
+class _CleanupWork:
+    """The steps, calls and tasks that each task has begun as cleanup. Each is read once, however many tasks ask."""
+
+    def __init__(self, loop: InvocationLoop, journal: Journal) -> None:
+        self._loop = loop
+        self._journal = journal
+        self._by_task: defaultdict[int, list[Any]] = defaultdict(list)
+        self._last_serial = self._last_completion_id = 0
+
+    def is_open_in(self, task: DurableTask[Any]) -> bool:
+        self._read_new()
+        work = self._by_task[task.serial]
+        while work and work[-1].done():
+            work.pop()
+        return bool(work)
+
+    def _read_new(self) -> None:
+        for serial, task in self._loop.tasks_after(self._last_serial).items():
+            self._last_serial = max(self._last_serial, serial)
+            if task.is_cleanup:
+                self._by_task[task.creator].append(task)
+        first, self._last_completion_id = self._last_completion_id + 1, self._journal.last_completion_id
+        for number in range(first, self._last_completion_id + 1):
+            waiter: Any = self._journal.completions.waiter(number)
+            future = waiter.future_of_step() if hasattr(waiter, "is_step") else getattr(waiter, "future", None)
+            if isinstance(future, DurableFuture) and future.is_cleanup:
+                self._by_task[waiter.task if isinstance(waiter, OpenCall) else future.task].append(future)
+
+
 class OwedTasks:
     """Create it just before the successes are delivered."""
 
-    def __init__(
-        self, loop: InvocationLoop, spared: Collection[DurableFuture[Any]], working: Callable[[], set[int]]
-    ) -> None:
-        """``spared`` are the steps and calls of cleanup. ``working`` returns the tasks that have any open."""
+    def __init__(self, loop: InvocationLoop, journal: Journal, spared: Collection[DurableFuture[Any]]) -> None:
+        """``spared`` are the steps and calls of cleanup."""
         self._loop = loop
-        self._working = working
+        self._work = _CleanupWork(loop, journal)
         tasks = self._tasks = loop.live_tasks()
         self._newest = loop.newest_serial  # of `_tasks`
         self._awaited = {serial: awaited_future(task) for serial, task in tasks.items()}
@@ -52,7 +82,7 @@ class OwedTasks:
                 self._cleaning.add(tasks[serial].creator)
         self._told: set[int] = set()  # The serials of those that the SDK has given the error before it was passed on.
         self._owed: dict[int, DurableTask[Any]] = {}
-        self._paid: set[int] = set()  # The serials of those that `take_due` has returned.
+        self._due: set[int] = set()  # The serials of those that `take_due` has returned.
         self._unchecked: set[int] = set()  # The serials of those that may have left their cleanup.
         self.is_passed_on = False
 
@@ -78,7 +108,7 @@ class OwedTasks:
             return True
         if (
             is_first
-            and task.serial not in self._paid
+            and task.serial not in self._due
             and self._may_clean_up(task)
             and self._task_in_cleanup(task) is not None
         ):
@@ -95,13 +125,13 @@ class OwedTasks:
     def take_due(self) -> list[DurableTask[Any]]:
         """Remove and return the owed tasks that have left their cleanup."""
         due: list[DurableTask[Any]] = []
-        serials, self._unchecked, busy = self._unchecked, set(), cache(self._busy_tasks)
+        serials, self._unchecked = self._unchecked, set()
         for serial in sorted(serials):
             if (task := self._owed.get(serial)) is None or task.done():
                 continue
-            if (cleaning := self._task_in_cleanup(task)) is None or self._only_waits(cleaning, busy):
+            if (cleaning := self._task_in_cleanup(task)) is None or self._only_waits(cleaning):
                 due.append(self._owed.pop(serial))
-                self._paid.add(serial)
+                self._due.add(serial)
             elif (awaited := awaited_future(cleaning)) is None:
                 self._unchecked.add(serial)
             else:
@@ -114,15 +144,11 @@ class OwedTasks:
         task = asyncio.current_task(self._loop)
         return isinstance(task, DurableTask) and self._creator_in_cleanup(task) is not None
 
-    def _only_waits(self, task: DurableTask[Any], busy: Callable[[], set[int]]) -> bool:
+    def _only_waits(self, task: DurableTask[Any]) -> bool:
         """Return whether cleanup that was under way has come to a sleep or another wait, which is not spared."""
         if task.serial not in self._cleaning or (awaited := awaited_future(task)) is None:
             return False
-        return not awaited.is_cleanup if isinstance(awaited, DurableFuture) else task.serial not in busy()
-
-    def _busy_tasks(self) -> set[int]:
-        tasks = self._loop.live_tasks()
-        return self._working() | {tasks[serial].creator for serial in cleanup_tasks(tasks)}
+        return not awaited.is_cleanup if isinstance(awaited, DurableFuture) else not self._work.is_open_in(task)
 
     def _check_again(self, serial: int, _: object) -> None:
         self._unchecked.add(serial)

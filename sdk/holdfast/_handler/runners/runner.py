@@ -52,7 +52,7 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     is_wait = False
     """Whether it is one of the SDK's own, which only waits for other steps."""
     is_cleanup = False
-    """Whether the first cancellation spares it, because cleanup has issued it. This applies to a call too."""
+    """Whether the first cancellation spares it, as a step or call of cleanup, or a read of state."""
     cleanup_call: CleanupCall | None = None
     """That cleanup, if it would be one without a cancellation."""
     is_stopping = False

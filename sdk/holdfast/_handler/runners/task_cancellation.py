@@ -127,7 +127,7 @@ class TaskCancellation:
     def deliver_successes(self, stop: PendingStop) -> None:
         """Let the tasks run on with the late successes. Their sagas can only undo. `pay_owed` must follow."""
         spared = {id(future): future for future in stop.take_spared()}
-        owed = self.owed = OwedTasks(self._loop, spared.values(), self._working_tasks)
+        owed = self.owed = OwedTasks(self._loop, self._journal, spared.values())
         error = self._journal.cancellation.error()
         request = CancelRequest(error, partial(_on_reach, self._calls), owed.puts_off, owed.note_missed)
         self._latest, self._earlier_calls = request, {it for it in self._calls.calls if id(it.future) not in spared}
@@ -155,13 +155,6 @@ class TaskCancellation:
             self._fail_stopped(futures, request)
             return True
         return has_paid
-
-    def _working_tasks(self) -> set[int]:
-        """Return the serials of the tasks that have open steps or calls."""
-        waiters: dict[int, Any] = self._journal.completions.waiters
-        steps = (waiters[number].future_of_step() for number in self._journal.completions.open_steps())
-        calls = {call.task for call in self._calls.calls if not call.future.done()}
-        return calls | {future.task for future in steps if not future.done()}
 
     def _cancel_owed(self, task: DurableTask[Any], request: CancelRequest) -> None:
         if task.request is request:  # It was only noted as reached.

@@ -137,6 +137,27 @@ async def beside_other_work(ctx):
     )
 
 
+def later(begin):
+    async def work(ctx):
+        try:
+            await ctx.run(str)
+        finally:
+            await ctx.run(unplug)
+            await asyncio.wait([begin(ctx)])
+
+    return work
+
+
+async def return_van(ctx):
+    await ctx.run(str)
+    await ctx.run(note, "return")
+
+
+@vans.handler
+async def take_back(ctx: Context) -> None:
+    await return_van(ctx)
+
+
 async def in_an_awaited_task(ctx):
     await asyncio.ensure_future(in_finally(ctx))
 
@@ -221,6 +242,7 @@ async def cancelled(code, replay="never", *, times=1, answers=True):
     [
         *(in_finally, in_a_call, in_tasks, with_a_timeout, in_an_exit, in_a_stack_of_futures),
         *(in_a_clause_that_raises, in_a_call_that_is_awaited_later, beside_other_work, after_a_commit),
+        *map(later, (lambda ctx: ctx.call(take_back), lambda ctx: asyncio.ensure_future(return_van(ctx)))),
         *(in_an_awaited_task, failing_in_an_awaited_task, in_each_round, before_a_fallback),
         *map(before, (lambda ctx: ctx.sleep("1d"), lambda _: asyncio.sleep(60), lambda _: asyncio.Event().wait())),
     ],

@@ -23,9 +23,10 @@ from enum import Enum, auto
 from functools import lru_cache
 from typing import TypeVar
 
-from holdfast import OutcomeUnknown, RetryableError, TerminalError, UsageError
+from holdfast import RetryableError, UsageError
 from holdfast.agents._model_errors import Verdict, is_vague_refusal, refuses_stream_options, verdict_of
 from holdfast.agents._recording.errors import causes, status_of
+from holdfast.errors import FinalError
 
 T = TypeVar("T")
 logger = logging.getLogger("holdfast.agents")
@@ -140,7 +141,7 @@ class Inquiry:
 
     def survives(self, error: Exception) -> bool:
         """Return whether to ask again after a failed request. Raises if there is no way to a complete answer."""
-        if isinstance(error, TerminalError | OutcomeUnknown | RetryableError | UsageError):
+        if isinstance(error, FinalError | RetryableError | UsageError):
             return False
         if self.form is Form.WHOLE:
             if verdict_of(error) is Verdict.TRANSIENT:

@@ -16,8 +16,9 @@ from threading import Lock
 from time import monotonic
 from typing import Any, cast
 
-from holdfast import OutcomeUnknown, RetryableError, TerminalError, UsageError
+from holdfast import RetryableError, TerminalError, UsageError
 from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE, as_terminal, causes, status_of
+from holdfast.errors import FinalError
 
 TRANSIENT_STATUSES = frozenset({408, 409, 425, 429})
 """The statuses below 500 that a later request may not get."""
@@ -84,7 +85,7 @@ def classify_provider_error(error: Exception, *, is_from_model: bool = True) -> 
         text = error.object[error.start : error.end]
         message = f"a prompt or a tool's result can't be sent to the model: it has the lone surrogate {text!a}"
         return TerminalError(message, code=FRAMEWORK_ERROR_CODE)
-    if isinstance(error, TerminalError | OutcomeUnknown | RetryableError) or verdict_of(error) is not Verdict.REFUSED:
+    if isinstance(error, FinalError | RetryableError) or verdict_of(error) is not Verdict.REFUSED:
         return error
     status = status_of(error)
     return error if status is None and not is_from_model else as_terminal(error, status or FRAMEWORK_ERROR_CODE)

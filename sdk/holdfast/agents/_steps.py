@@ -23,7 +23,6 @@ from holdfast import (
     Context,
     ExceptionType,
     Limit,
-    OutcomeUnknown,
     RetryPolicy,
     TerminalError,
     set_step_details,
@@ -50,6 +49,7 @@ from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._shared_data.activity import enter_step
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import Future, StepOptions
+from holdfast.errors import FinalError
 from holdfast.serde import BytesSerde
 from holdfast_proto.journal.journal_commands import WAIT_STEP_PREFIX
 
@@ -163,7 +163,7 @@ class AgentSteps:
                 result = await call()
             except Exception as error:
                 classified = classify_provider_error(error, is_from_model=state.has_asked)
-                if isinstance(classified, TerminalError | OutcomeUnknown):
+                if isinstance(classified, FinalError):
                     _UNKNOWN_FAILURES.forget(key)
                 elif state.has_asked and not (retry is not None and retry.ends):
                     _UNKNOWN_FAILURES.count(key, name, error)
@@ -201,7 +201,7 @@ class AgentSteps:
             self._open_calls += 1
             try:
                 return await self.tool_step(tool, identity, call, raises=raises, function=function)
-            except (TerminalError, OutcomeUnknown) as error:
+            except FinalError as error:
                 if self._open_calls > 1 and not isinstance(error, Cancelled) and not began_on_earlier_sdk(ENDING_RULES):
                     # The framework will drop the parallel calls, even those whose results are only being recorded.
                     # Results arrive in order, so it gets all of those before this step ends.
@@ -265,7 +265,7 @@ class AgentSteps:
             raise repetition_refused(name)
         try:
             return await _until_cancelled(self.ctx.step(**options)(_as_bytes(run)))
-        except (TerminalError, OutcomeUnknown):
+        except FinalError:
             self._spent.add(identity)
             raise
 
@@ -290,7 +290,7 @@ class AgentSteps:
         await self.ctx.emit(ToolStarted(call_id, tool, shown_arguments(arguments)))
         try:
             yield
-        except (TerminalError, OutcomeUnknown):
+        except FinalError:
             await self.ctx.emit(ToolEnded(call_id, tool, failed=True))
             raise
         await self.ctx.emit(ToolEnded(call_id, tool))

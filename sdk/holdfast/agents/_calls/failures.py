@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from holdfast import Cancelled, NotDurable, OutcomeUnknown, TerminalError, UsageError
+from holdfast import Cancelled, NotDurable, UsageError
 from holdfast.adapters import FrameworkRun
+from holdfast.errors import FinalError
 
 ENDING_RULES = 5
 """The SDK's rules from which a failed or cancelled run ends as it does without Holdfast."""
@@ -25,7 +26,7 @@ class FailureLatch:
     @property
     def is_terminal(self) -> bool:
         """Whether the run has failed in a way that each replay repeats."""
-        return isinstance(self._failure, TerminalError | OutcomeUnknown)
+        return isinstance(self._failure, FinalError)
 
     def check(self) -> None:
         if self._failure is not None:

@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, cast
 
-from holdfast import OutcomeUnknown, TerminalError
+from holdfast import TerminalError
+from holdfast.errors import FinalError
 
 FRAMEWORK_ERROR_CODE = 422
 CAUSES_MAX = 10
@@ -56,9 +57,9 @@ def terminal_errors(*kinds: type[Exception]) -> Generator[None]:
     try:
         yield
     except kinds as error:
-        if isinstance(error, TerminalError | OutcomeUnknown):
+        if isinstance(error, FinalError):
             raise
-        wrapped = next((cause for cause in causes(error) if isinstance(cause, TerminalError | OutcomeUnknown)), None)
+        wrapped = next((cause for cause in causes(error) if isinstance(cause, FinalError)), None)
         if wrapped is not None:
             raise wrapped from None
         raise as_terminal(error) from error

@@ -20,12 +20,13 @@ from langgraph.checkpoint.base import (
     CheckpointTuple,
 )
 
-from holdfast import OutcomeUnknown, RetryableError, TerminalError
+from holdfast import RetryableError, TerminalError
 from holdfast.adapters import increment_limits
 from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._recording.values import decode, encode
 from holdfast.agents.langgraph._internals import STATUS_CHANNELS, runs_in_thread
 from holdfast.agents.langgraph._nested_progress import NestedProgress
+from holdfast.errors import FinalError
 
 STEP_NAMESPACE = "step:0"
 """The ``checkpoint_ns`` in every step. It is constant, so the ids of interrupts are the same in each execution."""
@@ -78,7 +79,7 @@ class NestedCheckpoints(BaseCheckpointSaver[int]):
         try:
             with self._lock:
                 return self._step_context.copy().run(self._read().record)
-        except (TerminalError, OutcomeUnknown, RetryableError) as error:
+        except (FinalError, RetryableError) as error:
             if not self._has_warned:
                 _logger.warning("after a failure, this step will repeat its further inner nodes and tools: %s", error)
             self._has_warned = True

@@ -35,7 +35,6 @@ from holdfast import (
     DefinitionError,
     InvalidValue,
     NotDurable,
-    OutcomeUnknown,
     RetryableError,
     TerminalError,
     UsageError,
@@ -69,11 +68,12 @@ from holdfast.agents.langgraph._run import RUN, GraphRun, node_tasks
 from holdfast.agents.langgraph._states import deferred, validated
 from holdfast.agents.langgraph._thread import ThreadCheckpoints
 from holdfast.agents.langgraph._turn_state import TurnState, kept_channels
+from holdfast.errors import FinalError
 
 STREAM_MODES = ("values", "updates", "messages", "custom")
 """The modes whose items can be produced again on replay."""
 _END: Any = object()
-_FINAL = (TerminalError, OutcomeUnknown, asyncio.CancelledError)
+_FINAL = (FinalError, asyncio.CancelledError)
 """The errors that end a run in every replay. After any other, and after a suspension, the run goes on later."""
 _OUTPUT = "(output)"
 """Takes the place of a node's name when the state is validated for the caller."""
@@ -227,7 +227,7 @@ class DurableGraph:
             if output is None:
                 output = str(added[-1].text) if added else ""
             output = json_answer(output)
-        except (TerminalError, OutcomeUnknown) as error:
+        except FinalError as error:
             if final and not began_on_earlier_sdk(HISTORY_RULES):
                 _keep_progress(ctx, error, final, kept, history=history, question=question)
             raise
@@ -373,7 +373,7 @@ def _in_handler(run: GraphRun) -> Generator[None]:
 
 def _keep_progress(
     ctx: Context,
-    error: TerminalError | OutcomeUnknown,
+    error: FinalError,
     values: dict[str, Any],
     kept: TurnState | None,
     history: Sequence[Any],

@@ -38,7 +38,7 @@ from langgraph.runtime import Runtime
 from pydantic import BaseModel
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import InvalidValue, NotDurable, OutcomeUnknown, RetryableError, TerminalError, UsageError
+from holdfast import InvalidValue, NotDurable, RetryableError, TerminalError, UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._options import AgentOptions, is_handler_code
@@ -55,6 +55,7 @@ from holdfast.agents.langgraph._interrupts import REFUSED_CODE, Answers
 from holdfast.agents.langgraph._messages import MessageEdits, name_result
 from holdfast.agents.langgraph._options import NodePolicy
 from holdfast.agents.langgraph._refusals import InterruptSkipped, RefusalGuard, route_of
+from holdfast.errors import FinalError
 
 Function = Callable[[Any, RunnableConfig], Awaitable[Any]]
 """What a step executes: a function of the input and the config."""
@@ -205,7 +206,7 @@ class Work:
             raise _Stopped(self.answers.objection_ignored())
 
     def _is_terminal(self, error: Exception) -> bool:
-        if isinstance(error, TerminalError | OutcomeUnknown | RetryableError | UsageError | InvalidValue):
+        if isinstance(error, FinalError | RetryableError | UsageError | InvalidValue):
             return False
         if self.policy.retries:
             return not self.policy.covers(error)

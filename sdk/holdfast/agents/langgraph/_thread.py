@@ -25,7 +25,7 @@ from langgraph.constants import START
 from langgraph.types import Command
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import Cancelled, OutcomeUnknown, RetryPolicy, TerminalError
+from holdfast import Cancelled, RetryPolicy, TerminalError
 from holdfast._values.classes.blob_types import restore_types
 from holdfast.adapters import began_on_earlier_sdk, was_cancelled
 from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
@@ -37,6 +37,7 @@ from holdfast.agents.langgraph._leftovers import LEFTOVERS, Leftovers
 from holdfast.agents.langgraph._save import Save, WaitingSave, pending_writes, stored_channels
 from holdfast.agents.langgraph._store import Put, PutWrites, Store, Write
 from holdfast.agents.langgraph._waiting import WaitingState
+from holdfast.errors import FinalError
 from holdfast_proto.journal.journal_commands import SAVE_STEP_NAME
 
 CANCELLED_RETRY = RetryPolicy(initial_interval="1s", max_attempts=6)
@@ -246,7 +247,7 @@ class ThreadCheckpoints(BaseCheckpointSaver[Any]):
             steps = AgentSteps(self._steps.ctx, {"tool_retry": CANCELLED_RETRY, "tool_timeout": CANCELLED_TIMEOUT})
             try:
                 await steps.other(SAVE_STEP_NAME, run)
-            except (TerminalError, OutcomeUnknown) as error:
+            except FinalError as error:
                 self._log.error("the thread lacks what this cancelled run has done, as it was not saved: %s", error)
 
         saving = asyncio.create_task(write())

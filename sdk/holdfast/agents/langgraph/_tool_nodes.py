@@ -38,7 +38,7 @@ from langgraph.errors import GraphBubbleUp
 from langgraph.prebuilt import ToolNode
 
 import holdfast.agents.langgraph._internals as private
-from holdfast import Cancelled, OutcomeUnknown, TerminalError, UsageError
+from holdfast import Cancelled, UsageError
 from holdfast.adapters import is_in_step
 from holdfast.agents._turns.unanswered import lacks_results, note_result
 from holdfast.agents.langgraph._arguments import Arguments
@@ -47,6 +47,7 @@ from holdfast.agents.langgraph._execution import Function, guard_tool
 from holdfast.agents.langgraph._messages import messages_in
 from holdfast.agents.langgraph._options import NodePolicy
 from holdfast.agents.langgraph._run import InHandler, run_of
+from holdfast.errors import FinalError
 
 AnyRunnable = Runnable[Any, Any]
 
@@ -114,7 +115,7 @@ class ToolSteps:
 
             try:
                 return await private.with_tool_calls(guarded, run_call).ainvoke(value, config)
-            except (TerminalError, OutcomeUnknown) as error:
+            except FinalError as error:
                 if self.catches and not isinstance(error, Cancelled):  # The run goes on, so no call may be abandoned.
                     await asyncio.gather(*tasks, return_exceptions=True)
                 raise

@@ -15,13 +15,14 @@ from agents import FunctionTool, Tool
 from agents.tool_context import ToolContext
 
 import holdfast.agents.openai_agents._internals as private
-from holdfast import NotDurable, OutcomeUnknown, RetryableError, TerminalError, UsageError
+from holdfast import NotDurable, RetryableError, UsageError
 from holdfast.adapters import began_on_earlier_sdk, ignore_shield
 from holdfast.agents._options import is_handler_code, tool_options
 from holdfast.agents._steps import call_identity
 from holdfast.agents._turns.unanswered import NO_RESULT, note_call
 from holdfast.agents.openai_agents._run import INPUT_CHECKS, IS_IN_TOOL, AgentRun, call_function
 from holdfast.agents.openai_agents._validation import validate_arguments
+from holdfast.errors import FinalError
 
 Guardrail = TypeVar("Guardrail")
 Invoker = Callable[[ToolContext[Any], str], Awaitable[Any]]
@@ -151,7 +152,7 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
 
     function = getattr(tool, "__wrapped__", None)
     start = partial(run.steps.tool, tool.name, context.tool_call_id, json_arguments(arguments), function=function)
-    with run.failures.watching(TerminalError, OutcomeUnknown):  # The runner would replace it with an error of its own.
+    with run.failures.watching(FinalError):  # The runner would replace it with an error of its own.
         result, notes = await run.call(tool.name, context, execute, start, masks_secrets=True)
     vars(context).update(notes)
     return result
@@ -165,7 +166,7 @@ async def _invoke_agent(tool: FunctionTool, run: AgentRun, context: ToolContext[
             with run.steps.delegating(call_identity(context.tool_call_id, tool.name, shown)):
                 if private.agent_of_tool(tool) is None:
                     supply = await validate_arguments(run, tool, context.tool_call_id, arguments)
-                    with run.failures.watching(TerminalError, OutcomeUnknown):
+                    with run.failures.watching(FinalError):
                         result = await private.invoke_tool(tool, context, arguments, supply, _ends_run)
                 else:
                     result = await tool.on_invoke_tool(context, arguments)
@@ -182,9 +183,7 @@ def _is_raised(tool: str, run: AgentRun, error: Exception) -> bool:
 
 
 def _ends_run(error: Exception) -> bool:
-    return isinstance(
-        error, TerminalError | OutcomeUnknown | RetryableError | UsageError | NotDurable | agents.ToolTimeoutError
-    )
+    return isinstance(error, FinalError | RetryableError | UsageError | NotDurable | agents.ToolTimeoutError)
 
 
 def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
@@ -193,7 +192,7 @@ def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
             with run.steps.delegating(call_identity(context.tool_call_id, tool.name, text)):
                 return await call_function(tool.on_invoke_tool, context, text)
         start = partial(run.steps.tool, tool.name, context.tool_call_id, text, function=tool.on_invoke_tool)
-        with run.failures.watching(TerminalError, OutcomeUnknown):
+        with run.failures.watching(FinalError):
             return await run.call(tool.name, context, lambda own: call_function(tool.on_invoke_tool, own, text), start)
 
     twin = copy.copy(tool)
@@ -209,7 +208,7 @@ def _tool_guardrail(guardrail: Any, run: AgentRun) -> Any:
             given = replace(data, context=own, agent=original_of(data.agent))
             return await call_function(guardrail.guardrail_function, given)
 
-        with run.failures.watching(TerminalError, OutcomeUnknown):
+        with run.failures.watching(FinalError):
             start = partial(run.steps.other, name, identity=data.context.tool_call_id)
             return await run.call(name, data.context, execute, start)
 

@@ -9,10 +9,10 @@ from agents import FunctionTool, ItemHelpers, ModelBehaviorError
 from agents.tool_context import ToolContext
 
 import holdfast.agents.openai_agents._internals as private
-from holdfast import OutcomeUnknown, TerminalError
 from holdfast.agents._calls.validation import Outcome, schema_of, validate_once
 from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents.openai_agents._run import AgentRun
+from holdfast.errors import FinalError
 
 ANSWER = "the answer"
 """Stands for the agent's answer among the ids of tool calls."""
@@ -78,7 +78,7 @@ async def validate_arguments(
         if outcome:
             parser.supply(context, text, outcome["result"])
 
-    with run.failures.watching(TerminalError, OutcomeUnknown):
+    with run.failures.watching(FinalError):
         read = await validate_once(
             run.steps, call_id, validate, schema_of(parser.validator).classes, Shared.of(None, ())
         )

@@ -16,10 +16,11 @@ from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.messages import ToolCallPart
 from pydantic_ai.tools import ToolDefinition
 
-from holdfast import NotDurable, OutcomeUnknown, RetryableError, TerminalError, UsageError
+from holdfast import NotDurable, RetryableError, UsageError
 from holdfast.agents._options import AgentOptions, tool_options
 from holdfast.agents.pydantic_ai._failures import prepared_failure
 from holdfast.agents.pydantic_ai._internals import as_tool_result
+from holdfast.errors import FinalError
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,5 @@ async def _ask_hooks(hooks: AbstractCapability[Any], call: ToolCall, error: Exce
 def _is_offered(error: Exception, call: ToolCall, options: AgentOptions) -> bool:
     """Holdfast's own errors and a tool's retry policy take precedence over the hooks."""
     failure = prepared_failure(error, is_model=False)
-    is_own = isinstance(failure, TerminalError | OutcomeUnknown | UsageError | NotDurable) or isinstance(
-        error, RetryableError
-    )
+    is_own = isinstance(failure, FinalError | UsageError | NotDurable) or isinstance(error, RetryableError)
     return not is_own and tool_options(options, call.part.tool_name).get("retry") is None

@@ -18,10 +18,11 @@ from pydantic_ai.exceptions import (
 from pydantic_ai.messages import ModelMessage, ToolReturnPart
 from pydantic_core import PydanticSerializationError
 
-from holdfast import OutcomeUnknown, TerminalError
+from holdfast import TerminalError
 from holdfast.agents._model_errors import classify_provider_error
 from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE, as_terminal, status_of
 from holdfast.agents._recording.json_values import has_json
+from holdfast.errors import FinalError
 
 _PUBLIC: list[Any] = [getattr(exceptions, name) for name in exceptions.__all__]
 _ERRORS = [
@@ -44,7 +45,7 @@ MODEL_ERRORS = (*TOOL_ERRORS, TimeoutError)
 
 def prepared_failure(error: Exception, *, is_model: bool) -> Exception:
     """Return the exception with which a step should fail. A tool can raise a model's errors if it runs an agent."""
-    if isinstance(error, TerminalError | OutcomeUnknown):
+    if isinstance(error, FinalError):
         return error
     if isinstance(error, ModelHTTPError) and type(error).__module__ == exceptions.__name__:
         category = next((kind for kind in type(error).__mro__ if kind in _HTTP_ERRORS), None)

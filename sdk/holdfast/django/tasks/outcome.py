@@ -7,7 +7,7 @@ from threading import Lock
 from traceback import format_exception
 
 from holdfast._calls.wire import format_error, utf8_safe
-from holdfast.errors import OutcomeUnknown, TerminalError
+from holdfast.errors import FinalError
 
 SUMMARY_CHARACTERS_MAX = 1_000
 EXCEPTIONS_MAX = 256
@@ -41,7 +41,7 @@ class Outcome:
         return cls(
             error=fields,
             summary=summary,
-            is_terminal=isinstance(error, TerminalError | OutcomeUnknown),
+            is_terminal=isinstance(error, FinalError),
             needs_other_worker=needs_other_worker,
         )
 

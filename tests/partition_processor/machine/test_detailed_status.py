@@ -1,12 +1,21 @@
 """A row tells an error from a decision, and a job that selects errors never overturns a decision."""
 
+from itertools import pairwise
+
 import pytest
 
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status, unselected_decision
+from holdfast_partition_processor.machine.invocation.signals import SAME_CANCELLATION_MS
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationTimed
-from holdfast_partition_processor.model.cluster.release import ENDINGS_FORMAT, HELD_PAUSES_FORMAT, required_format
+from holdfast_partition_processor.model.cluster.release import (
+    ENDINGS_FORMAT,
+    HELD_PAUSES_FORMAT,
+    LATE_CANCEL_FORMAT,
+    required_format,
+)
 from holdfast_partition_processor.model.features.ending import Ending
+from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.operations.job import AddJobItems, AdvanceJobPart, PartStage
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
@@ -91,3 +100,30 @@ def test_a_passed_on_cancellation_is_an_error_in_lists_and_metrics_once_the_upgr
 def test_the_ending_of_a_batch_waits_for_a_partition_that_knows_it():
     verdict = c.GatheringVerdict(ID, 1, c.Verdict.END, ending=Ending.CANCELLED)
     assert required_format(verdict) == ENDINGS_FORMAT
+
+
+@pytest.mark.parametrize(
+    ("format", "after_ms", "is_paused", "added"),
+    [
+        (LATE_CANCEL_FORMAT, 1, False, [0, 1]),
+        (LATE_CANCEL_FORMAT, SAME_CANCELLATION_MS, False, [1, 1]),
+        (LATE_CANCEL_FORMAT, 1, True, [1, 1]),
+        (LATE_CANCEL_FORMAT - 1, 1, False, [1, 1]),
+    ],
+)
+def test_only_the_first_cancellation_just_after_a_deadline_adds_no_signal(format, after_ms, is_paused, added):
+    """Until the upgrade is finished, the log must give the same journal as on the previous release."""
+    partition = begun(format, DEADLINE)
+    partition.advance(1_000)
+    if is_paused:
+        partition.fail(c.Retry(0))
+        partition.advance(1)
+        partition.apply(c.Effects(ID, partition.row().attempt, (RUN,)))  # It has begun to undo its work.
+        partition.fail(c.Pause())
+    assert (partition.row().status is Status.PAUSED) == is_paused
+    partition.advance(after_ms)
+    lengths = [partition.row().journal_length]
+    for request in (1, 2):
+        partition.apply(c.Cancel(ID, request=request))
+        lengths.append(partition.row().journal_length)
+    assert [after - before for before, after in pairwise(lengths)] == added

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from tests.busy_threads import wait_for_busy_threads  # noqa: F401
 from tests.sdk.driver import Driver, MakeDriver
 from tests.steady_loop import pytest_asyncio_loop_factories  # noqa: F401
 

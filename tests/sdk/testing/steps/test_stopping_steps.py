@@ -809,9 +809,11 @@ async def test_a_restart_of_the_node_adds_no_try_to_a_step_that_has_noticed_its_
 
     def poll() -> None:
         executions.append(None)
+        is_first = len(executions) == 1
         while not step_cancelled():
             time.sleep(0.01)
-        charge()
+        if is_first:  # Nothing waits for the last one.
+            charge()
 
     async def code(ctx: Context) -> None:
         await ctx.step(timeout=0.2, retry=RetryPolicy(max_attempts=2))(poll)

@@ -299,8 +299,9 @@ async def test_blocked_handlers_release_their_threads(make_driver: MakeDriver) -
     assert suspended, "two threads can't hold ten handlers that wait"
 
 
+@pytest.mark.parametrize("wrappers", [0, 1, 2])
 async def test_unwinding_runs_no_tasks_and_emits_no_warnings(
-    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture, recwarn: pytest.WarningsRecorder
+    make_driver: MakeDriver, caplog: pytest.LogCaptureFixture, recwarn: pytest.WarningsRecorder, wrappers: int
 ) -> None:
     """A `finally` block runs when its handler suspends. A task created there must not cause asyncio warnings."""
 
@@ -311,8 +312,10 @@ async def test_unwinding_runs_no_tasks_and_emits_no_warnings(
         try:
             await ctx.sleep(1)
         finally:
-            task = asyncio.create_task(work())
-            await task
+            cleanup = work()
+            for _ in range(wrappers):
+                cleanup = asyncio.wait_for(cleanup, 60)
+            await asyncio.create_task(cleanup)
         return "done"
 
     made, target = service(handler)

@@ -11,6 +11,7 @@ handler blocks.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
 import time
 from collections import deque
@@ -20,8 +21,8 @@ from contextvars import Context, ContextVar, copy_context
 from itertools import takewhile
 from math import ceil
 from threading import get_ident
-from types import FrameType
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple, cast
+from types import CoroutineType, FrameType
+from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, TypeVarTuple, cast
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -238,6 +239,7 @@ class InvocationLoop(CustomLoop):
         while tasks:  # Code that unwinds may create further tasks.
             for task, context in list(tasks.items()):
                 if not task.done():
+                    _close_unbegun_arguments(task.get_coro())
                     with as_current_task(task):
                         context.run(_interrupt, task.get_coro())
                         for generator, owner in generators:
@@ -476,6 +478,22 @@ def _interrupt(coroutine: Any) -> None:
     with suppress(BaseException):  # The attempt has ended, so its result and errors are irrelevant.
         for _ in range(UNWIND_AWAITS_MAX):
             coroutine.throw(Suspended(_UNWINDING))
+
+
+def _close_unbegun_arguments(coroutine: object) -> None:
+    """If a coroutine will never begin, close those that it was to await, as in ``wait_for(release())``.
+
+    Python would warn that they were never awaited, although the handler is correct."""
+    if _is_unbegun(coroutine):
+        arguments = [*inspect.getcoroutinelocals(coroutine).values()]
+        while arguments:
+            if _is_unbegun(argument := arguments.pop()) and argument is not coroutine:
+                arguments += inspect.getcoroutinelocals(argument).values()
+                argument.close()
+
+
+def _is_unbegun(value: object) -> TypeGuard[CoroutineType[Any, Any, Any]]:
+    return type(value) is CoroutineType and inspect.getcoroutinestate(value) == inspect.CORO_CREATED
 
 
 def _close_generator(generator: AsyncGenerator[Any, Any]) -> None:

@@ -17,6 +17,11 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture(autouse=True)
+def _wait_for_stopping_steps(monkeypatch):
+    monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 60)
+
+
 class State(TypedDict):
     log: Annotated[list[str], operator.add]
 
@@ -178,8 +183,7 @@ async def pydantic_ai_block(ctx, client, tools, timeout):
 
 
 @pytest.mark.parametrize("run", [graph, pydantic_ai_block])
-async def test_a_handler_that_gives_a_run_up_answers_at_once(client, run, monkeypatch):
-    monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 60)
+async def test_a_handler_that_gives_a_run_up_answers_at_once(client, run):
     service, shop = Service("orders"), Shop(seconds=60)
     shop.is_sold_out = False
 

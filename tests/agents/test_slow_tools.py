@@ -9,6 +9,7 @@ import pytest
 import uvloop
 
 from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, step_cancelled
+from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS
 from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast.testing import Engine
 from tests.agents.test_tool_retries import Deps, langchain, openai_agents, pydantic_ai, with_tools
@@ -18,19 +19,23 @@ pytestmark = pytest.mark.slow
 FRAMEWORKS = pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
 
 
+@pytest.fixture(autouse=True)
+def _wait_for_stopping_steps(monkeypatch):
+    monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 60)
+
+
 async def ledger_of(run, *, polls, cancels, seconds=0.05, **options):
     """Let the first booking last until it is asked to stop. Only with ``polls`` does it learn of that."""
     from openai import AsyncOpenAI
 
-    from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS
-
-    service, ledger, has_begun = Service("trips"), [], threading.Event()
+    service, ledger, has_begun, may_end = Service("trips"), [], threading.Event(), threading.Event()
 
     def book(deps: Deps) -> str:
         if not has_begun.is_set():
             has_begun.set()
             while not (step_cancelled() if polls else FUNCTION_CALLS.get().is_asked_to_stop):
                 threading.Event().wait(0.005)
+            may_end.wait(60)
             threading.Event().wait(seconds)  # A retry or a cleanup that did not wait would begin now.
         ledger.append("booked")
         return "booked"
@@ -49,6 +54,7 @@ async def ledger_of(run, *, polls, cancels, seconds=0.05, **options):
             await until(has_begun.is_set)
             if cancels:
                 await sent.cancel()
+            may_end.set()
             await sent.result()
     return ledger
 
@@ -111,7 +117,9 @@ def test_the_late_success_of_a_graphs_task_counts_whoever_has_started_the_loop(l
 
     @task
     def charge() -> str:
-        time.sleep(0.8)
+        while not ledger and not FUNCTION_CALLS.get().is_asked_to_stop:
+            time.sleep(0.005)
+        time.sleep(0.05)  # A retry that did not wait would begin now.
         ledger.append("charged")
         return "paid"
 
@@ -121,7 +129,8 @@ def test_the_late_success_of_a_graphs_task_counts_whoever_has_started_the_loop(l
 
     @service.handler
     async def order(ctx: Context) -> str:
-        return await durable(flow, model_timeout=0.3, model_retry=RetryPolicy(0.01, max_attempts=2)).ainvoke("o1")
+        # After a stall, an execution may time out before it has called the task, so the attempts are not limited.
+        return await durable(flow, model_timeout=0.3, model_retry=RetryPolicy(0.01)).ainvoke("o1")
 
     async def main() -> str:
         async with Engine([service], replay="never") as engine:
@@ -140,7 +149,7 @@ def test_an_async_tool_is_cancelled_while_its_own_thread_runs(loop, wrap, monkey
 
     async def publish() -> str:
         try:
-            await wrap(asyncio.to_thread(lambda: has_begun.set() or ledger.append(may_end.wait(5))))
+            await wrap(asyncio.to_thread(lambda: has_begun.set() or ledger.append(may_end.wait(30))))
         finally:
             may_end.set()
         return "done"

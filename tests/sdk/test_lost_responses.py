@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
 from holdfast import Cancelled, Context, ObjectContext, Service, VirtualObject, asgi, emit
+from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.steps.process import sent_results
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -199,20 +199,24 @@ async def test_the_oldest_results_make_room_and_recorded_ones_take_none(app, mon
 async def test_a_step_that_returns_just_as_its_request_is_lost_keeps_its_success(kind, monkeypatch) -> None:
     monkeypatch.setattr("holdfast._handler.steps.process.execution.LAG_SECONDS", 600)
     bank, loop, release, in_thread = Service("bank"), asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+    has_begun, has_ended, on_loop = threading.Event(), threading.Event(), WorkerThreads.on_loop
+    monkeypatch.setattr(WorkerThreads, "on_loop", lambda pool, callback: (on_loop(pool, callback), has_ended.set()))
 
     async def charge() -> None:
+        has_begun.set()
         await release.wait()
         act("charge")
         lost.task.cancel()
 
     def charge_in_thread() -> None:
+        has_begun.set()
         in_thread.wait(60)
         act("charge")
 
     def lose_as_the_thread_ends() -> None:
         loop.call_soon(lost.task.cancel)
         in_thread.set()
-        time.sleep(0.1)  # The loop learns of the thread's end in its next pass, too.
+        assert has_ended.wait(60)  # The loop learns of the thread's end in its next pass, too.
 
     @bank.handler
     async def sell(ctx: Context) -> None:
@@ -222,7 +226,7 @@ async def test_a_step_that_returns_just_as_its_request_is_lost_keeps_its_success
     function, options = (charge, {}) if kind == "async def" else (charge_in_thread, {"timeout": 60})
     app = asgi.app([bank], log_level=None)
     lost = Request(app, "/invoke/bank/sell", [opening("", request_response=True)])
-    await until(lambda: M.RUN in [code for code, _, _ in split_frames(lost.body)])
+    await until(lambda: has_begun.is_set() and M.RUN in [code for code, _, _ in split_frames(lost.body)])
     loop.call_soon(release.set if kind == "async def" else lose_as_the_thread_ends)
     await until(lost.task.done)
     run = Run(app, "bank/sell")

@@ -713,12 +713,14 @@ async def test_a_task_whose_thread_ran_on_is_reset_only_by_force(archive, hangin
             hanging_mail.released.set()
             with pytest.raises(Exception, match=r"execute \(entry \d+\) was left running and may have acted"):
                 await engine.reset(handle.id)
-            monkeypatch.setattr(archive.tasks, "send_mail", lambda: 1 / 0)
-            await engine.reset(handle.id, force=True)
-            await fails(engine, handle.id, "ZeroDivisionError")
-            monkeypatch.setattr(archive.tasks, "send_mail", lambda: "sent")
-            await engine.reset(handle.id)  # The operator has overruled the doubt, and an exception raises none.
-            await engine.attach(handle.id)
+            with backend(TIMEOUT="1h"):  # A stall must not make the further runs time out.
+                await engine.deploy(archive.services())
+                monkeypatch.setattr(archive.tasks, "send_mail", lambda: 1 / 0)
+                await engine.reset(handle.id, force=True)
+                await fails(engine, handle.id, "ZeroDivisionError")
+                monkeypatch.setattr(archive.tasks, "send_mail", lambda: "sent")
+                await engine.reset(handle.id)  # The operator has overruled the doubt, and an exception raises none.
+                await engine.attach(handle.id)
     assert await state_of(result) == ("SUCCESSFUL", 3, 2)
 
 
@@ -728,6 +730,7 @@ async def test_a_task_that_ends_after_a_cancellation_shares_its_outcome_with_its
 ):
     send_mail = archive.tasks.send_mail
     monkeypatch.setattr(archive.tasks, "send_mail", lambda: send_mail() / succeeds)
+    monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 60)
     async with archive.engine() as engine:
         result, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, str(uuid4()))
         await asyncio.to_thread(hanging_mail.started.wait, 60)

@@ -145,6 +145,7 @@ def test_an_async_tool_is_cancelled_while_its_own_thread_runs(loop, wrap, monkey
     from openai import AsyncOpenAI
 
     monkeypatch.setattr("holdfast.testing._driver.CLEANUP_SECONDS_MAX", 60)
+    monkeypatch.setattr("holdfast._handler.steps.process.present_wait.CLEANUP_DELAY_SECONDS", 0)
     service, has_begun, may_end, ledger = Service("trips"), threading.Event(), threading.Event(), []
 
     async def publish() -> str:

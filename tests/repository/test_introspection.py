@@ -29,7 +29,7 @@ ALLOWED = {
     # This leaves the variables that a step assigns to out of a comparison.
     "holdfast._handler.sameness.walk": {"bytecode"},
     # Nothing but its frame shows that code is in `finally` after a success. This only lets cleanup pass a cancellation,
-    # and a step keep the success of its last thread.
+    # and come soon if it may end a step's thread.
     "holdfast._handler.runners.cleanup_code": {"frames"},
     "holdfast._handler.runners.control_flow": {"bytecode"},
     # This only lets the process exit beside a hung call in an executor of the application.

@@ -253,7 +253,9 @@ async def test_a_lost_request_stops_its_step(how: str) -> None:
 
 
 @pytest.mark.parametrize(("is_last", "again"), [(False, ["begun", "sent"]), (True, [])])
-async def test_the_next_attempt_waits_for_the_thread_that_a_lost_request_has_left(is_last, again) -> None:
+async def test_the_next_attempt_waits_for_the_thread_that_a_lost_request_has_left(is_last, again, monkeypatch) -> None:
+    monkeypatch.setattr("holdfast._handler.steps.process.present_wait.CLEANUP_DELAY_SECONDS", 0)
+    is_interrupted = asyncio.Event()
     post_office, release = Service("post"), threading.Event()
 
     def send() -> None:
@@ -262,8 +264,10 @@ async def test_the_next_attempt_waits_for_the_thread_that_a_lost_request_has_lef
         events.append("sent")
 
     async def go_on() -> None:
-        await asyncio.to_thread(send)
-        await asyncio.sleep(0)
+        try:
+            await asyncio.to_thread(send)
+        finally:
+            is_interrupted.set()
 
     @post_office.handler
     async def mail(ctx: Context) -> None:
@@ -276,6 +280,7 @@ async def test_the_next_attempt_waits_for_the_thread_that_a_lost_request_has_lef
     await until(lambda: "begun" in events and M.RUN in [code for code, _, _ in split_frames(lost.body)])
     lost.incoming.put_nowait({"type": "http.disconnect"})
     await lost.task
+    await until(lambda: is_last or is_interrupted.is_set())
     (command,) = [encode_frame(code, body) for code, _, body in split_frames(lost.body) if code == M.RUN]
     request = Request(app, "/invoke/post/mail", [opening("", known_entries=2) + command])
     await until(lambda: events.count("attempt") == 2)

@@ -234,3 +234,37 @@ async def test_a_step_that_returns_just_as_its_request_is_lost_keeps_its_success
     codes = await run.request(stores=())
     await app.close()
     assert (effects, codes.count(M.PROPOSE_RUN_COMPLETION)) == (["charge"], 2)  # with that of the cancellation's wait
+
+
+@pytest.mark.usefixtures("app")
+@pytest.mark.parametrize("goes_on", [False, True])
+async def test_a_step_that_awaits_a_thread_as_its_request_is_lost_may_return_but_begins_nothing(goes_on) -> None:
+    bank, is_asked, answers, has_ended = Service("bank"), threading.Event(), threading.Event(), asyncio.Event()
+
+    def charge() -> None:
+        is_asked.set()
+        answers.wait(60)
+        act("charge")
+
+    async def step() -> None:
+        asyncio.current_task().add_done_callback(lambda _: has_ended.set())
+        await asyncio.gather(asyncio.to_thread(charge))
+        if goes_on:
+            await asyncio.to_thread(act, "mail")
+
+    @bank.handler
+    async def sell(ctx: Context) -> None:
+        await ctx.run(step)
+
+    app = asgi.app([bank], log_level=None)
+    lost = Request(app, "/invoke/bank/sell", [opening("", request_response=True)])
+    await until(lambda: is_asked.is_set() and M.RUN in [code for code, _, _ in split_frames(lost.body)])
+    lost.task.cancel()
+    await until(lost.task.done)
+    answers.set()
+    await until(has_ended.is_set)
+    run = Run(app, "bank/sell")
+    run.journal += [encode_frame(code, body) for code, _, body in split_frames(lost.body) if code == M.RUN]
+    await run.finish()
+    await app.close()
+    assert effects == (["charge", "charge", "mail"] if goes_on else ["charge"])

@@ -156,6 +156,12 @@ def wrap_timeouts(task_type: type[Any]) -> None:
     asyncio.Timeout.__aexit__ = __aexit__  # type: ignore[method-assign,assignment]
 
 
+def expire_now(timeout: Any) -> None:
+    """Let an `asyncio.Timeout` cancel its task before that has another turn, which ``reschedule`` would allow."""
+    timeout.reschedule(None)
+    timeout._on_timeout()
+
+
 def is_anyio_timeout(error: TimeoutError) -> bool:
     """Return whether ``anyio.fail_after`` raised the error, which has no cause."""
     trace = error.__traceback__
@@ -178,17 +184,22 @@ def is_anyio_delivery(callback: object) -> bool:
 
 @cache
 def guard_anyio_threads(check: Callable[[], None]) -> None:
-    """Make anyio call ``check`` before it runs a function in a thread. It uses nothing of the loop to start one."""
-    module = import_module("anyio._backends._asyncio")
-    backend: Any = getattr(module, "AsyncIOBackend", module)  # anyio 3 has no such class.
-    run = backend.run_sync_in_worker_thread
+    """Make anyio call ``check`` before it runs a function in a thread."""
 
-    @wraps(run)
-    def run_after_check(*args: Any, **kwargs: Any) -> Any:
+    def run_after_check(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         check()
         return run(*args, **kwargs)
 
-    backend.run_sync_in_worker_thread = staticmethod(run_after_check)
+    wrap_anyio_threads(run_after_check)
+
+
+@cache
+def wrap_anyio_threads(wrapper: Callable[..., Any]) -> None:
+    """Make anyio await ``wrapper(run, function, ...)`` to run a function in a thread, where ``run`` is its own way.
+    It uses nothing of the loop to start one."""
+    module = import_module("anyio._backends._asyncio")
+    backend: Any = getattr(module, "AsyncIOBackend", module)  # anyio 3 has no such class.
+    backend.run_sync_in_worker_thread = staticmethod(partial(wrapper, backend.run_sync_in_worker_thread))
 
 
 def anyio_shield() -> AbstractContextManager[object]:

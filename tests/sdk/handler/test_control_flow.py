@@ -1,4 +1,4 @@
-"""What the bytecode shows of cleanup and of further awaits, for random nests of statements."""
+"""What the bytecode shows of cleanup, for random nests of statements."""
 
 import asyncio
 import random
@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast._handler.runners.control_flow import catching_lines, handler_lines, is_last_await, raising_lines
+from holdfast._handler.runners.control_flow import catching_lines, cleans_up, handler_lines, raising_lines
 
 CLAUSES = [
     ["try:", "finally:"],
@@ -74,17 +74,15 @@ class Program:
 
     def __enter__(self): ...
 
-    def __exit__(self, *_):
-        self.work()
+    def __exit__(self, *_): ...
 
     async def __aenter__(self): ...
 
-    async def __aexit__(self, *_):
-        await self
+    async def __aexit__(self, *_): ...
 
     @property
-    def is_at_last_await(self):
-        return is_last_await(self.coroutine.cr_code, self.coroutine.cr_frame.f_lasti)
+    def cleans_up(self):
+        return cleans_up(self.coroutine.cr_code, self.coroutine.cr_frame.f_lasti)
 
     def resume(self, error=None):
         """Return whether it waits again."""
@@ -96,38 +94,37 @@ class Program:
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("error", [None, KeyError, asyncio.CancelledError])
-def test_nothing_is_awaited_or_cleaned_up_after_a_last_await(seed, error):
+def test_a_cancellation_runs_no_clause_unless_cleanup_was_found(seed):
     dice, found = random.Random(seed), 0
     for _ in range(150):
         source = "\n".join(["async def handler():", *(text for text, _ in block(dice, 1, False, ()))])
         program = Program(source, dice)
         while program.resume():
-            if program.is_at_last_await:
+            if not program.cleans_up:
                 found += 1
-                assert not program.resume(error), source
-                assert error is not asyncio.CancelledError or not program.events, source
+                assert not program.resume(asyncio.CancelledError), source
+                assert not program.events, source
                 break
     assert found > 10
 
 
 @pytest.mark.parametrize(
-    ("body", "is_last"),
+    ("body", "has_cleanup"),
     [
-        ("return await work()", True),
-        ("value = await work()\nwith manager():\n  return value", True),
-        ("if 1 > 0:\n  return await work()\nawait work()", True),
-        ("try:\n  await work()\nexcept (KeyError, Exception) as error:\n  raise OSError from error", True),
-        ("try:\n  await work()\nexcept asyncio.CancelledError:\n  work()", False),
-        ("try:\n  await work()\nexcept (KeyError, BaseException):\n  work()", False),
-        ("try:\n  await work()\nexcept KeyError:\n  await work()", False),
-        ("for _ in range(2):\n  await work()", False),
+        ("return await work()", False),
+        ("with manager():\n  return await work()", False),
+        ("async with manager():\n  return await work()", False),
+        ("try:\n  await work()\nexcept (KeyError, Exception) as error:\n  raise OSError from error", False),
+        ("try:\n  await work()\nexcept asyncio.CancelledError:\n  work()", True),
+        ("try:\n  await work()\nexcept (KeyError, BaseException):\n  work()", True),
+        ("try:\n  with manager():\n    await work()\nfinally:\n  work()", True),
+        ("await work()\ntry:\n  work()\nfinally:\n  work()", False),
     ],
 )
-def test_a_last_await_is_found(body, is_last):
+def test_cleanup_around_a_wait(body, has_cleanup):
     program = Program("async def handler():\n " + body.replace("\n", "\n "), None)
     program.resume()
-    assert program.is_at_last_await == is_last
+    assert program.cleans_up == has_cleanup
 
 
 @pytest.mark.parametrize("clause", ["except KeyError:", "except (KeyError, OSError) as error:", "except* KeyError:"])

@@ -24,7 +24,8 @@ _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib"
 _RUN_HANDLERS = str(Path(__file__).parents[1] / "attempt" / "attempt.py")
 """The file at which a stack search stops, because frames further out do not belong to a handler."""
 _RUN_STEPS = {
-    str(Path(__file__).parents[1] / "steps" / "process" / name) for name in ("execution.py", "thread_call.py")
+    str(Path(__file__).parents[1] / "steps" / "process" / name)
+    for name in ("execution.py", "guarded_execution.py", "thread_call.py")
 }
 _skipped: set[str] = set()
 """The files and folders of adapters, which are skipped like the SDK's own."""

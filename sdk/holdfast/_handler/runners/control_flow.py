@@ -14,7 +14,6 @@ from types import CodeType
 from typing import Any
 
 _MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
-_AWAITS = ("GET_AWAITABLE", "GET_ANEXT")
 _NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _CANCELLATIONS = ("CancelledError", "BaseException")
 _CATCHING = (*_CANCELLATIONS, "Cancelled", "TerminalError", "Exception")
@@ -85,30 +84,19 @@ def catching_lines(code: CodeType) -> frozenset[int]:
     return frozenset(lines)
 
 
-def is_last_await(code: CodeType, offset: int) -> bool:
-    """Return whether code that waits here will await nothing more, and has no cleanup for a CancelledError."""
-    bytecode: Any = dis.Bytecode(code)
-    instructions = {each.offset: each for each in bytecode}
-    targets = _exception_targets(bytecode)
-    at = max(each for each in instructions if each <= offset)
-    return not (_cleans_up(instructions, targets, at) or _may_await(instructions, targets, at))
-
-
-def _cleans_up(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
-    while at in targets:
-        at = targets[at]
-        if instructions[at].opname == "PUSH_EXC_INFO":
-            handler = [each for offset, each in instructions.items() if targets.get(offset) == targets[at]]
-            if not any(each.opname in _MATCHES for each in handler) or any(
-                each.argval in _CANCELLATIONS for each in handler
-            ):
+@lru_cache(maxsize=1_024)
+def cleans_up(code: CodeType, offset: int) -> bool:
+    """Return whether a CancelledError at this wait would enter ``finally`` or ``except``. A ``with`` does not count."""
+    found = _Handlers(code)
+    at = found.targets.get(offset)
+    while at is not None:
+        if at in found.openings and found.openings[at].opname != "WITH_EXCEPT_START":
+            handler = [each for each in found.instructions if found.targets.get(each.offset) == at]
+            has_classes = any(each.opname in _MATCHES for each in handler)
+            if not has_classes or any(each.argval in _CANCELLATIONS for each in handler):
                 return True
+        at = found.targets.get(at)
     return False
-
-
-def _may_await(instructions: dict[int, dis.Instruction], targets: dict[int, int], at: int) -> bool:
-    reached = _reachable([at], [*_edges(instructions), *targets.items()])
-    return any(instructions[offset].opname in _AWAITS for offset in reached)
 
 
 def raising_lines(code: CodeType) -> frozenset[int]:

@@ -3,7 +3,6 @@
 import asyncio
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
 import pytest
@@ -73,22 +72,6 @@ async def in_thread() -> str:
     payment = await asyncio.to_thread(charge)
     await asyncio.sleep(0)
     return payment
-
-
-async def in_own_executor() -> str:
-    pool = ThreadPoolExecutor(1)
-    try:
-        return await asyncio.get_running_loop().run_in_executor(pool, charge)
-    finally:
-        pool.shutdown(wait=False)
-
-
-async def like_asgiref() -> str:
-    call = asyncio.get_running_loop().run_in_executor(None, charge)
-    try:
-        return await asyncio.shield(call)
-    finally:
-        call.cancel()
 
 
 async def swallows_cancellation() -> str:
@@ -250,7 +233,7 @@ async def test_the_success_survives_a_restart_of_the_node_during_the_wait():
 
 
 @REPLAYS
-@pytest.mark.parametrize("step", [export, in_thread, in_own_executor, swallows_cancellation])
+@pytest.mark.parametrize("step", [export, in_thread, swallows_cancellation])
 @pytest.mark.parametrize("wait", ["await", "wait", "background"])
 async def test_a_step_that_was_told_to_stop_has_no_result_and_cleanup_follows_its_threads(step, wait, replay):
     async def code(ctx: Context) -> str:
@@ -791,9 +774,7 @@ async def test_a_late_success_passes_through_the_interceptors(caplog):
     assert bank.ledger == ["charge", "commit"]
 
 
-@pytest.mark.parametrize(
-    ("step", "result"), [(export, "all"), (in_thread, "p-1"), (in_own_executor, "p-1"), (like_asgiref, "p-1")]
-)
+@pytest.mark.parametrize(("step", "result"), [(export, "all"), (in_thread, "p-1")])
 async def test_a_step_that_was_cut_short_by_its_timeout_is_retried_after_its_thread(step, result, caplog):
     async def code(ctx: Context) -> str:
         return await ctx.step(timeout=0.2)(step)

@@ -1,8 +1,8 @@
 """The threads that ``async def`` steps await, as with ``asyncio.to_thread``, an agent's ``def`` tool or `Blob.aread`.
 
 Cancelling such a wait does not stop the thread, which then counts as its step's; see `abandoned_threads`. To learn of
-these calls, the loop's ``run_in_executor`` is wrapped. Replacing its default executor would conflict with that of the
-application. Calls outside of steps behave as before.
+these calls, the loop's ``run_in_executor`` is wrapped, and so is anyio's counterpart. Replacing the default executor
+would conflict with that of the application. Calls outside of steps behave as before.
 
 asyncio's default executor is no place for calls that may hang: it has few threads, and the process joins them at exit.
 So a step's calls use the step pool instead, unless the application has set a default executor of its own.
@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
@@ -26,13 +26,14 @@ from types import BuiltinMethodType
 from typing import Any, ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
+import msgspec
+
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import is_called_by_user
-from holdfast._handler.runners.cleanup_code import waiting_frames
-from holdfast._handler.runners.control_flow import is_last_await
 from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
-from holdfast_proto.system.asyncio_internals import awaited_future, custom_executor, running_loop
+from holdfast._handler.steps.process.present_wait import RESULT_PASSES, after_present_wait, let_passes_go_by
+from holdfast_proto.system.asyncio_internals import context_of, custom_executor, running_loop
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -54,12 +55,17 @@ class _Executor(Protocol):
     def abandon_awaited(self, invocation: Invocation, step: int, step_name: str, job: Job) -> None: ...
 
 
-STEP_POOL: ContextVar[tuple[_Executor, str] | None] = ContextVar("holdfast_step_pool", default=None)
-"""The executor whose step runs in this context, and that step's name."""
+class StepPool(msgspec.Struct):
+    """Serves the threads of one execution."""
+
+    executor: _Executor
+    step_name: str
+    awaited: AwaitedCalls | None = None  # from its first call on
+
+
+STEP_POOL: ContextVar[StepPool | None] = ContextVar("holdfast_step_pool", default=None)
 LEFT_CALLS: WeakSet[Future[Any]] = WeakSet()
 """The calls in the application's executors that their steps no longer await."""
-_AWAITED: dict[asyncio.Future[Any], _FollowedExecutor] = {}
-"""The calls of steps, by the futures that `run_in_executor` has returned, until those are done."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
 _thread_state = local()
@@ -114,12 +120,12 @@ class StepThreads(ThreadPoolExecutor):
         """Schedule a call, like any executor."""
         if (found := _step_pool()) is None:
             return super().submit(fn, *args, **kwargs)
-        (executor, step_name), depth = found, _DEPTH.get()
-        part = executor.threads.part(f"{self._purpose}-{depth}" if depth else self._purpose, self._threads_min)
-        job = Job(step_name)
+        depth = _DEPTH.get()
+        part = found.executor.threads.part(f"{self._purpose}-{depth}" if depth else self._purpose, self._threads_min)
+        job = Job(found.step_name)
         # A framework calls a `def` tool in the same way in which an `async def` tool starts a thread of its own.
         calls = FUNCTION_CALLS.get() if self._calls_functions and not is_called_by_user() else None
-        call = _Call[T](part, job, _abandonment(executor, step_name), calls or FunctionCalls())
+        call = _Call[T](part, job, _abandonment(found), calls or FunctionCalls())
         function = partial(_call_with_daemon_default, partial(fn, *args, **kwargs), current_thread().daemon)
         part.reserve(job, partial(call.start, function, min(depth + 1, DEPTH_MAX)))
         return call
@@ -140,57 +146,123 @@ def _run_in_executor(run: Callable[..., Any], executor: Executor | None, func: C
     found = _step_pool()
     if found is None or func in (socket.getaddrinfo, socket.getnameinfo):
         return run(executor, func, *args)
-    followed = _FollowedExecutor(executor or custom_executor(found[0].loop) or _DEFAULT_THREADS)
-    awaited = run(followed, func, *args)
-    _AWAITED[awaited] = followed
-    awaited.add_done_callback(partial(followed.end_wait, _abandonment(*found)))
-    return awaited
+    executor, calls = executor or custom_executor(found.executor.loop) or _DEFAULT_THREADS, _calls_of(found)
+
+    def begin() -> asyncio.Future[Any]:
+        followed = _FollowedCall(executor, calls, _abandonment(found))
+        awaited: asyncio.Future[Any] = run(followed, func, *args)
+        awaited.add_done_callback(followed.end_wait)
+        return awaited
+
+    return found.executor.loop.create_task(_unless_interrupted(begin)) if calls.is_stopping else begin()
 
 
-def last_awaited_call(task: asyncio.Task[Any], coroutine: object) -> FunctionCalls | None:
-    """Return the call for which a step's task waits, if it has begun and the step has nothing else to await or stop.
+def follow_anyio_call(run: Callable[..., Any], function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """See `wrap_anyio_threads`. The function still runs in anyio's thread, from which it may call back."""
+    if (found := _step_pool()) is None:
+        return run(function, *args, **kwargs)
+    calls, call = _calls_of(found), Future[None]()
 
-    ``coroutine`` is what the step's function has returned."""
-    awaited = awaited_future(task)
-    if awaited is None or awaited not in _AWAITED:
-        return None
-    frames = [*waiting_frames(coroutine)]  # There are none once it has ended, and an interceptor awaits the call.
-    is_last = frames and all(is_last_await(frame.f_code, frame.f_lasti) for frame in frames)
-    return _AWAITED[awaited].begun_call() if is_last else None
+    def in_thread(*arguments: Any) -> Any:
+        if not call.set_running_or_notify_cancel():
+            raise asyncio.CancelledError
+        try:
+            return function(*arguments)
+        finally:
+            call.set_result(None)
+
+    async def begin() -> Any:
+        followed = _FollowedCall(None, calls, _abandonment(found))
+        followed.follow(call)
+        try:
+            return await run(in_thread, *args, **kwargs)
+        finally:
+            call.cancel()
+            followed.end_wait()
+
+    return _unless_interrupted(begin) if calls.is_stopping else begin()
 
 
-class _FollowedExecutor(Executor):
+async def _unless_interrupted(begin: Callable[[], Awaitable[T]]) -> T:
+    """Let the step's interruption overtake a new call. Refusing that would not do: it may be cleanup, an interceptor's
+    commit, or something that a running thread waits for."""
+    await let_passes_go_by(3 * RESULT_PASSES)
+    return await begin()
+
+
+class AwaitedCalls:
+    """The calls in threads that one execution awaits, in any of its tasks."""
+
+    def __init__(self) -> None:
+        self.open: set[_FollowedCall] = set()
+        self.is_stopping = False
+
+    @property
+    def running(self) -> list[Job]:
+        return [each.job for each in self.open if each.call.running()]
+
+    def stop(self, task: asyncio.Task[Any], coroutine: object, interrupt: Callable[[], None]) -> None:
+        """Ask the threads to stop, and call ``interrupt`` when the step's present wait is over."""
+        # Unlike `_Call.cancel`, this abandons no running call.
+        if [each for each in self.open if Future.cancel(each.call)]:  # The step can't finish without more work.
+            interrupt()
+            return
+        for each in self.open:
+            if isinstance(each.call, _Call):
+                each.call.calls.is_asked_to_stop = True
+        self.after_wait(task, coroutine, interrupt)
+
+    def after_wait(self, task: asyncio.Task[Any], coroutine: object, callback: Callable[[], None]) -> None:
+        """``coroutine`` is what the step's function has returned. With no open call, a result may be on its way."""
+        self.is_stopping = True
+        coroutines = [coroutine, *(each.get_coro() for each in self._tasks())] if self.open else []
+        after_present_wait(task, [each.wait for each in self.open], coroutines, callback)
+
+    def _tasks(self) -> list[asyncio.Task[Any]]:
+        pools = {each: (context_of(each) or Context()).get(STEP_POOL) for each in asyncio.all_tasks()}
+        return [each for each, pool in pools.items() if pool is not None and pool.awaited is self]
+
+
+def _calls_of(pool: StepPool) -> AwaitedCalls:
+    pool.awaited = pool.awaited or AwaitedCalls()
+    return pool.awaited
+
+
+class _FollowedCall(Executor):
     """Passes one call on to an executor. Any but `StepThreads` has no job for it, so this makes one on demand."""
 
-    def __init__(self, executor: Executor) -> None:
+    def __init__(self, executor: Executor | None, calls: AwaitedCalls, on_abandoned: Callable[[Job], None]) -> None:
         self._executor = executor
+        self._calls = calls
+        self._on_abandoned = on_abandoned
         self._job: Job | None = None
+        self.wait = Job("the wait for a thread")
+        """Ends when the call's outcome has reached the event loop, or none is to come."""
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        self._call = call = self._executor.submit(fn, *args, **kwargs)
+        assert self._executor is not None
+        self.follow(call := self._executor.submit(fn, *args, **kwargs))
         return call
 
-    def begun_call(self) -> FunctionCalls | None:
-        call = self._call
-        if call.cancelled() or not (call.running() or call.done()):
-            return None
+    def follow(self, call: Future[Any]) -> None:
+        self.call = call
+        self._calls.open.add(self)
         if isinstance(call, _Call):
-            return call.calls
-        calls = FunctionCalls()
-        if call.running():
-            calls.add(self._own_job())
-        return calls
+            self._job = call.job
+            call.job.on_end.append(self.wait.end)  # A call that was cut short has no outcome.
 
-    def end_wait(self, on_abandoned: Callable[[Job], None], awaited: asyncio.Future[Any]) -> None:
-        del _AWAITED[awaited]
-        if not (isinstance(self._call, _Call) or self._call.done()):
-            LEFT_CALLS.add(self._call)
-            on_abandoned(self._own_job())
+    def end_wait(self, _: object = None) -> None:
+        self._calls.open.remove(self)
+        self.wait.end()
+        if not (isinstance(self.call, _Call) or self.call.done()):
+            LEFT_CALLS.add(self.call)
+            self._on_abandoned(self.job)
 
-    def _own_job(self) -> Job:
+    @property
+    def job(self) -> Job:
         if self._job is None:
             self._job = Job("a call in the application's executor")
-            self._call.add_done_callback(partial(_report_end, asyncio.get_running_loop(), self._job))
+            self.call.add_done_callback(partial(_report_end, asyncio.get_running_loop(), self._job))
         return self._job
 
 
@@ -199,17 +271,17 @@ def _report_end(loop: asyncio.AbstractEventLoop, job: Job, _: object) -> None:
         loop.call_soon_threadsafe(job.end, context=Context())
 
 
-def _step_pool() -> tuple[_Executor, str] | None:
+def _step_pool() -> StepPool | None:
     """A step's context also reaches event loops that the step runs itself, and tasks that outlive the pool."""
     found = STEP_POOL.get()
-    is_served = found is not None and found[0].threads.serves(running_loop())
+    is_served = found is not None and found.executor.threads.serves(running_loop())
     return found if is_served and CURRENT.get()[0] is not None else None
 
 
-def _abandonment(executor: _Executor, step_name: str) -> Callable[[Job], None]:
+def _abandonment(pool: StepPool) -> Callable[[Job], None]:
     invocation, _, step = CURRENT.get()
     assert invocation is not None, "a step is running"
-    return partial(executor.abandon_awaited, invocation, step, step_name)
+    return partial(pool.executor.abandon_awaited, invocation, step, pool.step_name)
 
 
 def _call_with_daemon_default(function: Callable[[], T], is_daemon: bool) -> T:
@@ -233,8 +305,8 @@ class _Call(Future[T]):
     ) -> None:
         super().__init__()
         self.calls = calls
+        self.job = job
         self._pool = pool
-        self._job = job
         self._on_abandoned = on_abandoned
 
     def start(self, function: Callable[[], T], depth: int, job: Job) -> None:
@@ -258,11 +330,11 @@ class _Call(Future[T]):
     def cancel(self) -> bool:
         is_cancelled = super().cancel()
         if self._pool.serves(running_loop()):
-            if self._pool.is_waiting(self._job):
-                self._pool.release(self._job)
+            if self._pool.is_waiting(self.job):
+                self._pool.release(self.job)
             elif self.running():
-                self._job.abandon()
-                self._on_abandoned(self._job)
+                self.job.abandon()
+                self._on_abandoned(self.job)
         return is_cancelled
 
 

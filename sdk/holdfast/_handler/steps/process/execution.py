@@ -9,10 +9,6 @@ An ``async def`` runs as a task on the process's event loop and a ``def`` in a t
 Until it is RUNNING, an execution has had no effect, its timeout does not run, and it can be dropped. The thread is
 reserved before the interceptors are entered, so that one which opens a transaction does not hold it in the queue.
 
-An execution that times out can't stop its thread. If a retry would follow, it waits for that thread for a limited time,
-and a success still counts. It waits inside its interceptors, which would otherwise roll the work back. Holding back the
-retry instead would not do: during a back-off the attempt may end, and continue in another process.
-
 `Execution` serves the steps that need a thread at most, with callbacks alone. `GuardedExecution` serves all others, in
 a task.
 """
@@ -21,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, ContextVar
 from enum import Enum, auto
 from functools import partial
 from time import monotonic
@@ -29,32 +25,25 @@ from typing import Any, Protocol
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
-from holdfast._handler.capacity.threads import HARD_LIMIT_ADVICE, Job, WorkerThreads, when_all_ended
-from holdfast._handler.diagnostics.job_errors import report_late_finish
+from holdfast._handler.capacity.threads import Job, WorkerThreads, when_all_ended
 from holdfast._handler.steps.model.additions import in_turns
 from holdfast._handler.steps.model.bad_arguments import explain_bad_arguments
 from holdfast._handler.steps.model.interruption import STEP_CHILDREN
-from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.model.resources import (
     OpenResources,
-    call_with_unshared,
-    has_unshared,
-    needed_by,
 )
-from holdfast._handler.steps.model.step import CANCELLED, Step, StepDone, StepHolder
+from holdfast._handler.steps.model.step import CANCELLED, IN_DOUBT, Step, StepDone
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.process.awaited_threads import last_awaited_call
+from holdfast._handler.steps.process.awaited_threads import STEP_POOL, AwaitedCalls
 from holdfast._handler.steps.process.collector import COLLECTOR
 from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
 from holdfast._handler.steps.process.hard_limit import HardLimit
-from holdfast._handler.steps.process.local_limits import LocalLimit, LocalLimits
-from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
+from holdfast._handler.steps.process.local_limits import LocalLimits
 from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._handler.steps.process.task_search import TaskSearch
 from holdfast._handler.steps.process.thread_call import ThreadCall
 from holdfast._handler.steps.results.error_frames import clear_ended_frames
 from holdfast._sdk_logger import SdkLogger
-from holdfast.errors import UsageError
 from holdfast_proto.system.asyncio_internals import count_callbacks
 
 logger = SdkLogger()
@@ -67,8 +56,6 @@ STEP_ATTEMPT: ContextVar[int] = ContextVar("holdfast_step_attempt", default=1)
 
 LAG_SECONDS = 0.4
 """The event loop lags if work waits this long for its turn."""
-RETURNED_GRACE_SECONDS = 1.0
-"""How much longer an execution may take if its thread has returned in time, but the event loop has not seen that."""
 
 
 def note_progress(invocation: Invocation) -> None:
@@ -76,6 +63,10 @@ def note_progress(invocation: Invocation) -> None:
     invocation.has_progress = True
     if (on_progress := ON_PROGRESS.get()) is not None:
         on_progress()
+
+
+def is_late(queued_at: float) -> bool:
+    return monotonic() - queued_at > LAG_SECONDS
 
 
 class NotBegun(Exception):
@@ -135,7 +126,7 @@ class Execution:
         self._reserved: Job | None = None  # the claim on a thread, until the function is handed to that thread
         self._call: ThreadCall | None = None
         self._is_called = False  # an `async def` has been entered
-        self._coroutine: object = None  # what that call has returned
+        self._coroutine: object = None  # what that call has returned, or what the thread has
         self._interruption = _NOT_REQUESTED
 
     @property
@@ -159,19 +150,39 @@ class Execution:
         return self._interruption is _RAISED or (self._call is not None and self._call.is_cut_short)
 
     @property
+    def _is_interrupted(self) -> bool:
+        return self._interruption is not _NOT_REQUESTED
+
+    @property
     def has_coroutine(self) -> bool:
         return True
 
     @property
     def awaits_function(self) -> bool:
-        return self._function_calls() is not None
+        return bool(self._awaited_threads())
+
+    def _awaited_threads(self) -> list[Job]:
+        calls = self._function_calls() or self._awaited_calls()
+        return [] if calls is None else list(calls.running)
 
     def _function_calls(self) -> FunctionCalls | None:
-        """Return the plain functions whose end the step's coroutine is to await, instead of being cancelled."""
-        if (calls := self._context.get(FUNCTION_CALLS)) is not None and calls.running:
-            return calls
-        coroutine = self._call.value if self._call is not None and self._call.has_awaitable else self._coroutine
-        return None if self._task is None else last_awaited_call(self._task, coroutine)
+        calls = self._context.get(FUNCTION_CALLS)
+        return calls if calls is not None and calls.running else None
+
+    def _awaited_calls(self) -> AwaitedCalls | None:
+        """Return the calls in threads, if the step's coroutine has begun and has made any."""
+        pool = self._context.get(STEP_POOL)
+        is_running = self._task is not None and self.has_coroutine and self._coroutine is not None
+        return pool.awaited if pool is not None and is_running else None
+
+    def _after_threads(self, interrupt: Callable[[], None]) -> None:
+        """Call ``interrupt`` as soon as that can't lose the result of a thread."""
+        if (functions := self._function_calls()) is not None:
+            functions.stop(interrupt)
+        elif (calls := self._awaited_calls()) is not None and self._task is not None:
+            calls.stop(self._task, self._coroutine, interrupt)
+        else:
+            interrupt()
 
     @property
     def has_got_ctrl_c(self) -> bool:
@@ -243,14 +254,28 @@ class Execution:
     def interrupt(self) -> None:
         if self._interruption is _NOT_REQUESTED:
             self._interruption = _PENDING
-            if (calls := self._function_calls()) is not None:
-                calls.stop(self._raise_interruption)
-            else:
-                self._raise_interruption()
+            self._after_threads(partial(self._interrupt_after_threads, self.awaits_function))
 
-    def _raise_interruption(self) -> None:
-        if self._task is not None and self.has_coroutine and self._task.cancel():
-            self._interruption = _RAISED
+    def _interrupt_after_threads(self, had_threads: bool) -> None:
+        if self._raise_interruption() and had_threads:
+            title = self._step.title
+            logger.warning("%s was stopped before it could return, so the work of its threads has no result", title)
+
+    def interrupt_unless_adopted(self) -> None:
+        def interrupt() -> None:
+            if self._step.stopping is IN_DOUBT and self._raise_interruption():
+                self._step.tell_to_stop()
+
+        if self._function_calls() is None and (calls := self._awaited_calls()) is not None and self._task is not None:
+            calls.after_wait(self._task, self._coroutine, interrupt)
+
+    def _raise_interruption(self) -> bool:
+        step, task = self._step, self._task
+        is_due = step.phase is not CANCELLED and self._interruption is not _RAISED and self.has_coroutine
+        if not (is_due and task is not None and task.cancel()):
+            return False
+        self._interruption = _RAISED
+        return True
 
     def _wait_for(self, pool: Pool) -> None:
         self._step.wait_for_place(self._facilities.now_ms())
@@ -270,7 +295,7 @@ class Execution:
 
     async def _call_async(self, kwargs: Mapping[str, Any], queued_at: float | None = None) -> Any:
         step = self._step
-        if queued_at is not None and monotonic() - queued_at > LAG_SECONDS:
+        if queued_at is not None and is_late(queued_at):
             await self._report_lag()
         self._is_called = True
         try:
@@ -282,7 +307,7 @@ class Execution:
         try:
             value = await awaitable
         except (SystemExit, KeyboardInterrupt) as error:
-            raise _wrap_exit(error) from error
+            raise wrap_exit(error) from error
         if step.invocation.may_offer:
             self._note_leftovers()
         return value
@@ -308,6 +333,7 @@ class Execution:
         elif not call.has_awaitable:
             self._done(self._step, call.value, call.take_error())
         elif self._interruption is _NOT_REQUESTED:  # such as `lambda: charge(card)` with an async charge
+            self._coroutine = call.value
             self._run_task(_awaited(call.value))
         else:
             call.close_coroutine()
@@ -318,7 +344,7 @@ class Execution:
         task.add_done_callback(self._task_ended)
 
     def _task_ended(self, task: asyncio.Task[Any]) -> None:
-        self._task = None
+        self._task = self._coroutine = None
         error: BaseException | None
         try:
             error = task.exception()
@@ -347,343 +373,7 @@ class Execution:
             self._done(self._step, None, error)
 
 
-class GuardedExecution(Execution):
-    """The execution of a step with a timeout, an unnamed limit, interceptors or resources."""
-
-    __slots__ = (
-        "_called_at",
-        "_decision",
-        "_has_expired",
-        "_has_result",
-        "_is_awaiting_thread",
-        "_is_overdue",
-        "_is_process_ending",
-        "_progress_at",
-        "_reason",
-        "_thread_wait",
-        "_timeout",
-        "_timer",
-    )
-
-    def __init__(self, facilities: Facilities, step: Step, context: Context, done: StepDone) -> None:
-        super().__init__(facilities, step, context, done)
-        self._decision: asyncio.Future[BaseException | None] = facilities.loop.create_future()  # None: it may begin
-        self._timeout = asyncio.timeout(None)  # cancels the task when `_timer` says so
-        self._has_expired = False  # what `_timeout` said when the task ended
-        self._timer: asyncio.TimerHandle | None = None  # while the timeout runs
-        self._called_at: float | None = None  # when the function was first called, on the loop's clock
-        self._progress_at = 0.0  # when the function was called or last reported progress; its thread may write this
-        self._reason = ""  # which of its timeouts has expired
-        self._is_awaiting_thread = False
-        self._has_result = False  # The function has returned, and only the interceptors are left.
-        self._is_overdue = False  # Its time is up, but it waits for its `FunctionCalls`.
-        self._is_process_ending = False  # so its thread ends before the retry
-        self._thread_wait: asyncio.Event | None = None  # after a timeout; setting it ends the wait for the thread
-
-    @property
-    def timeout_reason(self) -> str:
-        return self._reason
-
-    @property
-    def has_timed_out(self) -> bool:
-        return self._has_expired or self._is_overdue or self._timeout.expired()
-
-    @property
-    def has_coroutine(self) -> bool:
-        return not (self._is_awaiting_thread or self._has_result)
-
-    def end_thread_wait(self) -> None:
-        self._is_process_ending = True
-        self._stop_waiting_for_thread()
-        self._end_overdue()
-
-    def _stop_waiting_for_thread(self) -> None:
-        self._thread_wait = self._thread_wait or asyncio.Event()
-        self._thread_wait.set()
-
-    def expire(self, reason: str) -> None:
-        self._stop_waiting_for_thread()
-        if self._task is not None and not self._task.done() and not self._timeout.expired():
-            if self._timer is not None:
-                self._timer.cancel()
-            self._reason = f"was stopped, because {reason}"
-            self._timeout.reschedule(self._facilities.loop.time())
-
-    def start(self) -> None:
-        self._run_task(self._within_limit(monotonic()))
-
-    def _begin(self) -> None:
-        self._decision.set_result(None)
-
-    def refuse_start(self, error: BaseException) -> None:
-        self._decision.set_result(error)
-
-    def _task_ended(self, task: asyncio.Task[Any]) -> None:
-        # The timeout and the context lead back to this execution, and that cycle would keep the step's arguments.
-        self._has_expired, self._timeout, self._context = self._timeout.expired(), asyncio.timeout(None), Context()
-        super()._task_ended(task)
-
-    async def _within_limit(self, queued_at: float) -> Any:
-        if monotonic() - queued_at > LAG_SECONDS:
-            await self._report_lag()
-        step, facilities = self._step, self._facilities
-        if step.again and not facilities.serves_one_request and self._leftovers():  # such as those of a lost request
-            until = facilities.loop.time() + facilities.stop_seconds
-            await facilities.wait_for_leftovers(step.invocation.id, until, frozenset((step.completion_id,)))
-        limit = step.policy.limit
-        if limit is None or limit.name:
-            return await self._prepare_and_run()
-        return await self._with_permits(*self._facilities.limits.of(limit))
-
-    async def _with_permits(self, permits: LocalLimit, *further: LocalLimit) -> Any:
-        if permits.is_used_up and permits.is_inline:  # The process still has room for other invocations.
-            self._step.wait_for_place(self._facilities.now_ms())
-        elif permits.is_used_up:
-            self._wait_for(permits)
-        acquired_at = await permits.acquire()
-        try:
-            return await (self._with_permits(*further) if further else self._prepare_and_run())
-        finally:
-            threads = self._leftovers() if self.thread is None else [self.thread]  # They can't be stopped.
-            when_all_ended(threads, partial(permits.release, acquired_at))
-
-    async def _prepare_and_run(self) -> Any:
-        step, facilities = self._step, self._facilities
-        proceed: Callable[[], Awaitable[Any]]
-        try:
-            resources = await facilities.resources.of(needed_by(step.function, step.args, step.kwargs))
-        except Exception as error:
-            if step.around is None:
-                raise
-            proceed = partial(_raise, error)  # The interceptors see it as the step's failure.
-        else:
-            kwargs = {**step.kwargs, **resources} if resources else step.kwargs
-            proceed = partial(self._call_function, kwargs)
-            if has_unshared(resources):
-                proceed = partial(call_with_unshared, self._call_function, kwargs, only_async=not step.kind.is_async)
-        try:
-            if not step.kind.is_async:
-                await self._reserve_thread()
-            self._ask()
-            refusal = await self._decision
-            while delay := facilities.stalls.delay_seconds():  # noqa: ASYNC110
-                await asyncio.sleep(delay)
-            if refusal is not None or step.is_settled:
-                raise refusal or NotBegun()
-            step.begin(facilities.now_ms())
-            if step.policy.timeout_seconds is not None:
-                facilities.stalls.expect(self, step.policy.timeout_seconds + facilities.hard_limit_seconds)
-            if facilities.hard_limit is not None:
-                facilities.hard_limit.begin(step)
-            return await self._within_timeout(proceed)
-        except TimeoutError as error:
-            if self._is_called:
-                await asyncio.sleep(0)  # A call that the step has only just cancelled counts after one turn.
-            await self._wait_for_threads(error)
-            self._expect_late_success()
-            raise
-        except (SystemExit, KeyboardInterrupt) as error:
-            raise _wrap_exit(error) from error
-        finally:
-            facilities.stalls.forget(self)
-            self._release_thread()
-
-    async def _wait_for_threads(self, error: TimeoutError) -> None:
-        """Keep a retry from running beside the threads that have timed out. Only the first call waits."""
-        step, facilities = self._step, self._facilities
-        invocation_id, threads = step.invocation.id, self._leftovers()
-        if not threads or self._thread_wait is not None:
-            return
-        if not (seconds := self._thread_wait_seconds(error)):
-            return
-        what = f"step {step.name} of {step.invocation.path} ({invocation_id})"
-        self._thread_wait = ended = asyncio.Event()
-        if not self._is_overdue:
-            logger.warning("%s has timed out, and waits up to %.3g s for its thread to end", what, seconds)
-            withdraw, timer = when_all_ended(threads, ended.set), facilities.loop.call_later(seconds, ended.set)
-            try:
-                await ended.wait()
-            finally:
-                withdraw()
-                timer.cancel()
-        if self._leftovers() and not (step.is_settled or self._is_process_ending):
-            facilities.abandoned.note_outlasted(invocation_id, (step.completion_id,))
-            advice = "set timeouts on its blocking calls" + ("" if facilities.hard_limit else f"; {HARD_LIMIT_ADVICE}")
-            logger.warning("%s is retried although its thread still runs: %s", what, advice)
-
-    def _thread_wait_seconds(self, error: TimeoutError) -> float:
-        return thread_wait_seconds(self._step, error, self._facilities.now_ms(), self._facilities.hard_limit_seconds)
-
-    def _expect_late_success(self) -> None:
-        """Let a thread that has outlasted the wait end the step, if it succeeds before the retry does."""
-        step, call = self._step, self._call
-        if call is not None and self._thread_wait is not None and self.thread_runs and not step.is_settled:
-            call.when_ended(partial(_take_late_success, call, step, step.holder, self._reason))
-
-    async def _reserve_thread(self) -> Job:
-        if self._reserved is None:
-            self._reserved, is_reserved = Job(self._step.function), asyncio.Event()
-            if self._facilities.threads.reserve(self._reserved, lambda _: is_reserved.set()):
-                self._wait_for(self._facilities.threads)
-            try:
-                await is_reserved.wait()
-            except asyncio.CancelledError:
-                self._release_thread()
-                raise
-        return self._reserved
-
-    async def _within_timeout(self, proceed: Callable[[], Awaitable[Any]]) -> Any:
-        """Run the interceptors and the function. Raises TimeoutError and their errors."""
-        step = self._step
-        try:
-            async with self._timeout:
-                if step.policy.heartbeat_seconds is not None:
-                    ON_PROGRESS.set(self._note_progress)
-                if step.policy.has_timeout:
-                    self._note_progress()
-                    self._start_timer(self._next_timeout(self._progress_at)[0])
-                return await (proceed() if step.around is None else step.around(proceed, self._facilities.resources))
-        except TimeoutError:
-            if self._timeout.expired():
-                raise TimeoutError(f"step {step.name!r} {self._reason}") from None
-            raise
-        finally:
-            if self._timer is not None:
-                self._timer.cancel()
-                self._timer = None
-
-    def _start_timer(self, due: float) -> None:
-        # The loop may keep a cancelled timer until it is due, and with it the context, which leads to the step.
-        self._timer = self._facilities.loop.call_at(due, self._check_timeout, context=Context())
-
-    def _check_timeout(self) -> None:
-        """End the execution, unless its function was called later than its interceptors and still has time."""
-        call, now = self._call, self._facilities.loop.time()
-        if self._called_at is None and call is not None:  # The thread is about to call the function.
-            self._note_progress()
-        due, self._reason = self._next_timeout(self._progress_at if self._called_at is None else self._called_at)
-        if call is not None and call.has_returned and self._is_awaiting_thread:
-            due = max(due, now + RETURNED_GRACE_SECONDS)
-        if due > now:
-            self._start_timer(due)
-        elif not self._awaits_functions():
-            self._timeout.reschedule(now)
-
-    def _awaits_functions(self) -> bool:
-        """Put the timeout off while the step's `FunctionCalls` run, as long as a ``def`` step would wait for them."""
-        step, facilities, calls = self._step, self._facilities, self._function_calls()
-        if calls is None:
-            return False
-        try:
-            seconds = self._thread_wait_seconds(TimeoutError(f"step {step.name!r} {self._reason}"))
-        except UsageError:  # It is raised again once the step has timed out.
-            return False
-        if seconds:
-            self._is_overdue = True
-            for job in calls.running:
-                facilities.abandoned.add_awaited(step.invocation, step.completion_id, step.name, job)
-            self._timer = facilities.loop.call_later(seconds, self._end_overdue, context=Context())
-            calls.stop(self._end_overdue)
-        return seconds > 0
-
-    def _end_overdue(self) -> None:
-        if self._is_overdue and self._timer is not None and not (self._timeout.expired() or self._has_result):
-            self._timeout.reschedule(self._facilities.loop.time())
-
-    def _next_timeout(self, started_at: float) -> tuple[float, str]:
-        """Return when the first of the step's timeouts expires, and the words for that."""
-        policy, timeouts = self._step.policy, list[tuple[float, str]]()
-        if (seconds := policy.timeout_seconds) is not None:
-            timeouts.append((started_at + seconds, f"took longer than {seconds:g} s"))
-        if (seconds := policy.heartbeat_seconds) is not None:
-            timeouts.append((self._progress_at + seconds, f"reported no progress for {seconds:g} s"))
-        return min(timeouts)
-
-    def _note_progress(self) -> None:
-        self._progress_at = self._facilities.loop.time()
-
-    def _note_call(self) -> None:
-        """Start the timeout afresh when the function is first called, which may be in its thread."""
-        if self._called_at is None:
-            self._called_at = self._progress_at = self._facilities.loop.time()
-
-    async def _call_function(self, kwargs: Mapping[str, Any]) -> Any:
-        step = self._step
-        is_in_thread = self._call is not None and not self._call.has_failed_to_open
-        if step.policy.at_most_once and (self._is_called or is_in_thread):
-            raise UsageError(f"an interceptor called step {step.name!r} a second time, but it runs at most once")
-        if step.is_settled and not self.has_begun:
-            raise NotBegun
-        if step.around is not None:  # An interceptor may call the function again.
-            self._has_result = False
-            STEP_DRAWS.set(step.new_draws())
-        if self._facilities.hard_limit is not None and self._called_at is None:  # The timeout starts afresh.
-            self._facilities.hard_limit.begin(step)
-        if step.kind.is_async:
-            self._note_call()
-            value = await self._call_async(kwargs)
-        else:
-            value = await self._call_in_thread(kwargs)
-        self._has_result = True
-        return value
-
-    async def _call_in_thread(self, kwargs: Mapping[str, Any]) -> Any:
-        step = self._step
-        job = await self._reserve_thread()  # It has one, unless an interceptor calls it again.
-        returned = asyncio.Event()
-        self._reserved = None
-        self._call = call = ThreadCall(job)
-        # Copy the context, because this task has entered it, and an abandoned thread may have too.
-        self._facilities.threads.run(
-            job, partial(call.run, step, copy_context(), kwargs, self._note_call), returned.set
-        )
-        self._is_awaiting_thread = True
-        try:
-            await returned.wait()
-        except asyncio.CancelledError:
-            if not await self._succeeds_late(call):
-                raise
-        finally:
-            self._is_awaiting_thread = False
-        if (error := call.take_error()) is not None:
-            raise error
-        if not call.has_awaitable:
-            return call.value
-        if self._interruption is not _NOT_REQUESTED:
-            call.close_coroutine()
-            raise NotBegun
-        return await call.value
-
-    async def _succeeds_late(self, call: ThreadCall) -> bool:
-        """After the wait for a thread was cancelled: return whether that was the timeout, and the thread succeeds."""
-        has_succeeded = False
-        try:
-            if self._timeout.expired() and self._step.phase is not CANCELLED:
-                call.withdraw()
-                call.is_overdue = True
-                self._facilities.abandoned.add(self._step, call.job)
-                await self._wait_for_threads(TimeoutError(f"step {self._step.name!r} {self._reason}"))
-                has_succeeded = call.has_succeeded and not call.has_awaitable
-        finally:
-            if not has_succeeded:
-                self._abandon_thread()
-        return has_succeeded
-
-
-def _take_late_success(call: ThreadCall, step: Step, holder: StepHolder | None, reason: str) -> None:
-    """Interceptors have seen the timeout, and may have rolled the work back."""
-    if not call.has_succeeded or call.has_awaitable:
-        return
-    is_taken = step.around is None and holder is not None and holder.take_late_success(step, call.value)
-    if not is_taken and step.invocation.is_job and not step.is_closed:
-        report_late_finish(step.invocation, reason)
-
-
-async def _raise(error: Exception) -> Any:
-    raise error
-
-
-def _wrap_exit(error: BaseException) -> RuntimeError:
+def wrap_exit(error: BaseException) -> RuntimeError:
     wrapped = RuntimeError(f"the step raised {type(error).__name__}")
     wrapped.__cause__ = error
     return wrapped
@@ -694,4 +384,4 @@ async def _awaited(awaitable: Awaitable[Any]) -> Any:
     try:
         return await awaitable
     except (SystemExit, KeyboardInterrupt) as error:
-        raise _wrap_exit(error) from error
+        raise wrap_exit(error) from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextvars import Context
 from typing import Protocol
@@ -15,9 +16,15 @@ from holdfast._handler.steps.model.resources import OpenResources
 from holdfast._handler.steps.model.step import DEFAULT_POLICY, RUNNING, Cancellable, Step, StepDone, StepHolder
 from holdfast._handler.steps.model.wait_table import STOP_SECONDS
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
-from holdfast._handler.steps.process.awaited_threads import STEP_POOL, follow_executor_calls
+from holdfast._handler.steps.process.awaited_threads import (
+    STEP_POOL,
+    StepPool,
+    follow_anyio_call,
+    follow_executor_calls,
+)
 from holdfast._handler.steps.process.detached import DetachedSteps
-from holdfast._handler.steps.process.execution import STEP_ATTEMPT, Execution, GuardedExecution
+from holdfast._handler.steps.process.execution import STEP_ATTEMPT, Execution
+from holdfast._handler.steps.process.guarded_execution import GuardedExecution
 from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.isolation import Isolation
 from holdfast._handler.steps.process.local_limits import LocalLimits
@@ -25,6 +32,7 @@ from holdfast._handler.steps.process.sent_results import SentResults
 from holdfast._handler.steps.process.stalls import Stalls
 from holdfast._handler.steps.process.task_search import TaskSearch
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX
+from holdfast_proto.system.asyncio_internals import wrap_anyio_threads
 
 PROPOSAL_OVERHEAD_BYTES = 64
 """Bytes reserved in a proposal for everything but the value."""
@@ -108,7 +116,9 @@ class StepExecutor:
             self.isolation.accompany()
         context = step.context.copy()  # A retry must not see the variables that a failed execution has set.
         context.run(STEP_DRAWS.set, step.new_draws())
-        context.run(STEP_POOL.set, (self, step.kind.name))
+        context.run(STEP_POOL.set, StepPool(self, step.kind.name))
+        if "anyio" in sys.modules:
+            wrap_anyio_threads(follow_anyio_call)
         if step.failures or STEP_ATTEMPT in context:  # Most executions are first ones, which have the default.
             context.run(STEP_ATTEMPT.set, step.failures + 1)
         if self.watch is not None:

@@ -1,8 +1,7 @@
-"""Lets an ``async def`` step that only wraps a plain ``def`` stop like a ``def`` step.
+"""Lets the ``async def`` step in which a framework calls a plain ``def``, such as a tool, stop like a ``def`` step.
 
-That function is an agent's tool, or the last thing that the step awaits. Cancelling the step's coroutine would not stop
-it, and would lose its success. So the execution first waits for the thread, and then gives the coroutine a moment to
-return.
+Unlike other steps (see `present_wait`), it has nothing to do afterwards but the framework's own work, which may take
+further waits and threads. So the execution first waits for the thread, and then gives the coroutine a moment to return.
 """
 
 from __future__ import annotations

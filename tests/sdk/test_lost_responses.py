@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from holdfast import Cancelled, Context, ObjectContext, Service, VirtualObject, asgi, emit
+from holdfast import Cancelled, Context, ObjectContext, RetryPolicy, Service, VirtualObject, asgi, emit
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.steps.process import sent_results
 from holdfast_proto import endpoint_pb2 as ep
@@ -268,3 +269,51 @@ async def test_a_step_that_awaits_a_thread_as_its_request_is_lost_may_return_but
     await run.finish()
     await app.close()
     assert effects == (["charge", "charge", "mail"] if goes_on else ["charge"])
+
+
+@pytest.mark.parametrize(("is_elsewhere", "refunds", "warnings"), [(False, ["refund"], 0), (True, [], 1)])
+async def test_a_process_that_lacks_the_outcome_of_a_cancelled_step_says_so(
+    app, is_elsewhere, refunds, warnings, caplog
+) -> None:
+    other, run = asgi.app([shop], log_level=None), Run(app, "shop/order")
+    await run.lose_response()
+    continued = Run(other if is_elsewhere else app, "shop/order")
+    continued.journal += [*run.journal, CANCEL]
+    await continued.lose_response()  # This records the cancellation's wait, so that the next request only replays it.
+    await continued.finish()
+    await other.close()
+    assert (effects, caplog.text.count("its outcome is lost")) == (["charge", *refunds], warnings)
+
+
+async def test_a_cancelled_step_that_is_known_to_have_failed_has_lost_no_outcome(app, caplog) -> None:
+    other, run = asgi.app([shop], log_level=None), Run(app, "shop/order")
+    await run.lose_response()
+    continued = Run(other, "shop/order")
+    continued.journal += [*run.journal, CANCEL]
+    await continued.finish(failed_steps=[ep.StepReport(step=1, failures=1)])
+    await other.close()
+    assert "its outcome is lost" not in caplog.text
+
+
+@pytest.mark.usefixtures("app")
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_last_attempt_that_times_out_says_that_its_thread_may_still_succeed(is_async, caplog) -> None:
+    bank, is_asked, answers, numbers = Service("bank"), threading.Event(), threading.Event(), itertools.count()
+
+    def charge() -> None:
+        is_asked.set()
+        answers.wait(60)
+
+    @bank.handler
+    async def sell(ctx: Context) -> None:
+        step = ctx.step(timeout=0.05, retry=RetryPolicy(max_attempts=1))
+        await (step(asyncio.to_thread, charge) if is_async else step(charge))
+
+    app = asgi.app([bank], log_level=None)
+    try:
+        while not is_asked.is_set():  # On a loaded machine, the timeout may pass before the thread has begun.
+            await Run(app, "bank/sell", f"inv_{next(numbers)}").request(stores=())
+        assert "can't learn of its success" in caplog.text
+    finally:
+        answers.set()
+        await app.close()

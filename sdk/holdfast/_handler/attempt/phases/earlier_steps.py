@@ -12,7 +12,10 @@ from holdfast._handler.runners.runner import Outcome
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.retry_rules import restore_failures
 from holdfast._handler.steps.reports.reporting import notes_of
+from holdfast._sdk_logger import SdkLogger
 from holdfast_proto import endpoint_pb2 as ep
+
+logger = SdkLogger()
 
 
 def continue_earlier_steps(attempt: Attempt, core: Core, outcome: Outcome | None) -> bool:
@@ -35,6 +38,8 @@ def continue_earlier_steps(attempt: Attempt, core: Core, outcome: Outcome | None
             detached = [step for step in detached if step.completion_id in issued]
         adoption = attempt.create_steps().create_adoption()
         issuer.new_steps = adoption.match(invocation, detached, issuer.new_steps, _may_differ(core))
+    if journal.cancellation.delivered and not (attempt.works_for_saga or invocation.is_job):
+        _warn_of_lost_outcomes(issuer.new_steps, recorded)
     if recorded:
         issuer.new_steps = attempt.create_steps().create_retries().continue_back_offs(issuer.new_steps, recorded)
     if journal.urgent and core.opening.follows_failure:
@@ -42,6 +47,19 @@ def continue_earlier_steps(attempt: Attempt, core: Core, outcome: Outcome | None
     if attempt.turns is not None:
         attempt.turns.replayed(issuer.new_steps)
     return bool(detached)
+
+
+def _warn_of_lost_outcomes(unadopted: list[Step], failed: Sequence[ep.StepReport]) -> None:
+    """A cancellation runs no step again, so nothing else would show that an earlier attempt's step may have acted."""
+    stopped = {number for step in unadopted if step.has_limited_wait and not step.again for number in step.after}
+    stopped -= {report.step for report in failed}
+    for step in unadopted:
+        if step.again and step.completion_id in stopped:
+            logger.warning(
+                "%s is cancelled without a result. If an earlier attempt has begun it, its outcome is lost with that "
+                "attempt, and the handler does not undo it: check its effect, and use a saga for such work",
+                step.title,
+            )
 
 
 def _may_differ(core: Core) -> bool:

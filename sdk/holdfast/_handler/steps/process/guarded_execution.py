@@ -177,6 +177,7 @@ class GuardedExecution(Execution):
             if self._is_called:
                 await asyncio.sleep(0)  # A call that the step has only just cancelled counts after one turn.
             await self._wait_for_threads(error)
+            self._warn_unless_awaited()
             self._expect_late_success()
             raise
         except (SystemExit, KeyboardInterrupt) as error:
@@ -215,6 +216,18 @@ class GuardedExecution(Execution):
 
     def _thread_wait_seconds(self, error: TimeoutError) -> float:
         return thread_wait_seconds(self._step, error, self._facilities.now_ms(), self._facilities.hard_limit_seconds)
+
+    def _warn_unless_awaited(self) -> None:
+        """In request-response mode the invocation may even have been cancelled, which the app can't know yet.
+
+        A job has nothing to undo, and its failure is logged as an error."""
+        step = self._step
+        if self._thread_wait is None and self._leftovers() and not (step.is_settled or step.invocation.is_job):
+            logger.warning(
+                "%s has timed out for good while its thread runs, so the handler can't learn of its success: if that "
+                "must be undone, use a saga",
+                step.title,
+            )
 
     def _expect_late_success(self) -> None:
         """Let a thread that has outlasted the wait end the step, if it succeeds before the retry does."""

@@ -255,7 +255,7 @@ async def test_a_call_that_has_not_begun_is_withdrawn(step):
     assert sorted(await ledger_of_cancelled(step)) == ["charge", "refund None"]
 
 
-async def test_the_retry_of_a_step_that_was_interrupted_early_still_waits_for_its_thread(monkeypatch):
+async def test_the_retry_of_a_step_that_was_interrupted_early_still_waits_for_its_thread(monkeypatch, caplog):
     monkeypatch.setattr(present_wait, "CLEANUP_DELAY_SECONDS", 0)
     monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MIN", SECONDS_MAX)
     service, is_interrupted = Service("shop"), asyncio.Event()
@@ -280,6 +280,7 @@ async def test_the_retry_of_a_step_that_was_interrupted_early_still_waits_for_it
         bank.answers.set()
         await run.result()
     assert bank.ledger == ["charge", "retry"]
+    assert "is retried although" not in caplog.text  # The back-off alone would keep the order.
 
 
 async def test_that_holds_for_steps_that_collect_into_one_list():

@@ -6,12 +6,11 @@ import asyncio
 import os
 import sys
 from collections.abc import Callable, Coroutine, Generator, Hashable
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, cast
 from uuid import UUID
 
-from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.invocation import CURRENT, current
 from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.features.adapter_runs import AdapterRun
@@ -52,10 +51,9 @@ __all__ = [
     "last_increments",
     "record_increments",
     "retract",
+    "retry_by_replay",
     "skip_frames",
     "was_cancelled",
-    "watch_closure",
-    "watch_uncopied",
     "without_handover",
 ]
 
@@ -145,35 +143,14 @@ def is_in_step() -> bool:
     return invocation is not None and not is_handler
 
 
-def watch_closure(function: object) -> AbstractContextManager[None]:
-    """In an agent's step: return the block in which to call a tool or a hook, whose ``function`` may have a closure.
+def retry_by_replay(name: str) -> None:
+    """In an agent's step: declare that it runs the application's code, which may change all that the run holds.
 
-    If the tool changes that and fails, it is retried by a replay, unless other tools have changed theirs.
+    If the step fails, its retry waits for a replay of the handler. ``name`` stands for that data in messages.
     """
     invocation, is_handler, step = CURRENT.get()
-    attempt = None if invocation is None or is_handler else cast("Attempt | None", invocation.active_attempt)
-    if function is None or attempt is None or (steps := attempt.steps) is None:
-        return nullcontext()
-
-    def on_collected() -> None:
-        if steps.retries is not None:
-            steps.retries.spare_tool_closures()
-
-    return steps.arguments.tools.watching(step, function, on_collected)
-
-
-def watch_uncopied(name: str, value: object) -> None:
-    """In an agent's step: note the files, iterators, tables and other objects in C in a value before they are used.
-
-    If the step changes one and fails, its retry waits for a replay of the handler. ``name`` is for messages.
-    """
-    invocation, is_handler, step = CURRENT.get()
-    attempt = None if invocation is None or is_handler else cast("Attempt | None", invocation.active_attempt)
-    if invocation is None or attempt is None or attempt.steps is None:
-        return
-    if (contents := attempt.steps.arguments.tools.read_uncopied(value)) is not None:
-        notes = notes_of(invocation, step)
-        notes.uncopied = {**(notes.uncopied or {}), name: contents}
+    if invocation is not None and not is_handler:
+        notes_of(invocation, step).unwatched_data = name
 
 
 def began_on_earlier_sdk(rules: int = TASK_RULES) -> bool:

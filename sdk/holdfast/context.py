@@ -316,39 +316,29 @@ class Step(Protocol):
     pandas' tables of up to a few thousand values are always compared. Of larger ones, each run of the handler compares
     about 500,000 values or 30 MB of arrays in all. An argument counts again for each step that begins at another time.
 
-    A closure's variables and a function's defaults hold up a retry in the same way if the step has changed them, also
-    in private attributes. That includes a file whose position has moved, even if the step would rewind it, an iterator
-    that has advanced, and a new value of a ``nonlocal`` variable. An object that keeps its state in C, such as a
-    protobuf message, a Polars table or a random generator, is compared by what it would pickle. The handler's own
-    changes don't count.
+    A closure's variables and a function's defaults hold up a retry in the same way unless they are provably unchanged,
+    also in private attributes. An object that keeps its state in C, such as a protobuf message, a Polars table or a
+    random generator, is compared by what it would pickle. The handler's own changes don't count. Neither does a
+    ``functools.cached_property`` of an object that no parallel step holds: the retry computes it again. These count:
 
-    Data that is not provably unchanged is in doubt. The retry then waits for the replay too, but for a minute at most,
-    since the parallel steps may be waiting for it. After that it runs with the data as it is, and the app logs a
-    warning. Data is in doubt if:
+    * a file whose position has moved, an iterator that has advanced, and a new value of a ``nonlocal`` variable;
+    * any other cache that was filled, because it looks like a mark that the work is done;
+    * a change that a parallel step has made. The replay loses that, and the app logs a warning if entries were added;
+    * mutable data that the handler has added since the step began, and its change of a table or a large value;
+    * a value that is too large to compare, or may hide its state, like a database cursor or a compressor. If such an
+      object never changes, create it at module level or make it a resource;
+    * all data of a step that began alone, and fails beside the steps of a cancellation's cleanup.
 
-    * it has only gained a key or an attribute, as a cache does;
-    * a parallel step holds the changed object too, or a module's variable refers to it;
-    * it is a changed table, array, large value or object in C, and the handler has run meanwhile;
-    * it is too large to compare, or may hide its state, like a database cursor or a compressor. If such an object never
-      changes, create it at module level or make it a resource;
-    * the handler has added mutable data to it since the step began;
-    * the failed execution has left a task or a thread running;
-    * the step began alone, and fails beside the steps of a cancellation's cleanup.
-
-    A replay would lose the entries that other steps have added to an object which the failed step holds too. So if
-    there are any, the retry runs without a replay, and the app logs a warning. It then sees what was removed or
-    replaced in shared objects too. The replay still comes, with a warning about those entries, if the failed step
-    must have made a change, or if the other steps have ended before its retry is due.
-    The failed execution's own entries stay, so the retry may add them a second time. The entries of a thread count as
-    the failed step's if the container was not empty at first, and has grown neither before another step's success nor
-    after the failure.
+    A retry with unchanged data waits for up to five minutes while the failed execution has left a task or a thread
+    running. That includes any thread which the process has gained since the step began. The data is then compared anew.
 
     While other steps run, a retry sees these changes without a warning:
 
     * an attribute of a function, and the order of an ``OrderedDict``;
     * state in C that belongs to an object which is callable or hashed by its content;
-    * what a thread changes after the retry is due, if the step has started it without the event loop, and the thread
-      holds only a part of an argument, or data that a parallel step holds too.
+    * what a task or a thread changes after those five minutes;
+    * what a thread of your own pool changes after the retry is due, if that thread is older than the step, and holds
+      only a part of an argument, or data that a parallel step holds too.
     """
 
     @overload

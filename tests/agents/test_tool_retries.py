@@ -1,17 +1,19 @@
-"""What the retry of a tool finds in its files and its closure, which no working copy restores."""
+"""What the retry of a tool, a hook or a node finds in data that no working copy restores."""
 
 import asyncio
 from dataclasses import dataclass, field
-from functools import cached_property
 from io import BytesIO
 from queue import SimpleQueue
 from threading import Barrier
-from typing import Any
+from typing import Any, TypedDict
+from unittest.mock import patch
 
 import pytest
 
 from holdfast import Context, RetryPolicy, Service, step_attempt
+from holdfast._handler.steps.attempt.retries import Retries
 from holdfast.agents._recording.values import warn_once
+from holdfast.agents._shared_data import shared
 from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast.testing import Engine
 
@@ -78,9 +80,9 @@ async def langchain(client, upload, deps, **options):
     await agent.ainvoke({"messages": ["Go"]}, context=deps)
 
 
-@pytest.mark.parametrize(("holder", "starts"), [("closure", 2), ("deps", 2), ("unchanged closure", 1)])
+@pytest.mark.parametrize("holder", ["closure", "deps"])
 @pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
-async def test_a_tool_uploads_the_whole_file_again(run, holder, starts):
+async def test_a_tool_uploads_the_whole_file_again(run, holder):
     from openai import AsyncOpenAI
 
     service, started = Service("reports"), []
@@ -93,7 +95,7 @@ async def test_a_tool_uploads_the_whole_file_again(run, holder, starts):
 
         def upload(deps: Deps) -> str:
             source = deps.files[0][0] if deps.files else file
-            UPLOADS.append(source.read() if holder in ("closure", "deps") else source.getvalue())
+            UPLOADS.append(source.read())
             if step_attempt() == 1:
                 raise ConnectionError
             return "done"
@@ -104,7 +106,7 @@ async def test_a_tool_uploads_the_whole_file_again(run, holder, starts):
         client = AsyncOpenAI(base_url=server.url, api_key="none")
         async with client, Engine([service], replay="never") as engine:
             await engine.call(report)
-    assert (UPLOADS, len(started)) == ([b"1900"] * 2, starts)
+    assert (UPLOADS, len(started)) == ([b"1900"] * 2, 2)
 
 
 async def play(run, build, calls=("publish",)):
@@ -133,7 +135,7 @@ async def play(run, build, calls=("publish",)):
 
 
 @pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
-async def test_a_retried_tool_gets_its_closure_unchanged(run, caplog):
+async def test_a_retried_tool_gets_its_closure_unchanged(run):
     def build():
         items, taken = ["a", "b", "c", "d"], []
 
@@ -146,82 +148,56 @@ async def test_a_retried_tool_gets_its_closure_unchanged(run, caplog):
         return take, taken
 
     assert await play(run, build) == ["d"]
-    assert "may have changed" not in caplog.text
 
 
 @pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
-async def test_a_retry_keeps_what_an_earlier_tool_has_collected(run, caplog):
-    def build():
-        results = []
-
-        def collect(deps: Deps) -> str:
-            results.append(len(results))
-            if len(results) == 2:
-                raise ConnectionError
-            return "done"
-
-        return collect, results
-
-    assert await play(run, build, calls=["publish", "publish"]) == [0, 1, 2]
-    assert "'closure' may have changed" in caplog.text
-
-
-@pytest.mark.parametrize("is_late", [False, True])
-async def test_a_retry_keeps_what_a_parallel_tool_collects(is_late):
-    def build():
-        items, results, has_failed = [1, 2], [], asyncio.Event()
-
-        async def take() -> int:
-            item = items.pop()
-            if step_attempt() == 1:
-                has_failed.set()
-                raise ConnectionError
-            return item
-
-        async def collect() -> None:
-            if is_late:
-                await has_failed.wait()
-                await asyncio.sleep(0.2)  # The retry is due meanwhile.
-            results.append("found")
-
-        return [collect, take], results
-
-    assert await play(with_tools, build, calls=["collect take"]) == ["found"]
-
-
-async def test_a_tool_that_needs_its_own_change_is_not_replayed_for_ever():
-    def build():
-        session = {"token": "expired"}
-
-        def call(deps: Deps) -> str:
-            if session["token"] == "expired":
-                session["token"] = f"renewed in attempt {step_attempt()}"
-                raise ConnectionError
-            return "done"
-
-        return call, session
-
-    assert await play(pydantic_ai, build) == {"token": "renewed in attempt 4"}
-
-
-async def test_a_change_to_deps_that_may_be_a_failed_tools_stays_with_a_warning(caplog):
-    together = Barrier(2, timeout=30)
-    warn_once.cache_clear()
-
-    def note(deps: Deps) -> str:
-        if step_attempt() == 1:
-            is_failing = together.wait() == 0
-            deps.notes.append("noted")
-            together.wait()
-            if is_failing:
-                raise ConnectionError
+async def test_a_retry_keeps_what_an_earlier_tool_has_collected_in_deps(run):
+    def collect(deps: Deps) -> str:
+        deps.notes.append(f"attempt {step_attempt()}")
+        if deps.notes == ["attempt 1"] * 2:
+            raise ConnectionError
         return "done"
 
-    await play(pydantic_ai, lambda: (note, None), calls=["publish publish"])
+    async def with_notes(client, notes, _):
+        await run(client, collect, Deps(notes=notes))
+
+    assert await play(with_notes, lambda: [[]] * 2, calls=["publish", "publish"]) == ["attempt 1", "attempt 2"]
+
+
+@pytest.mark.parametrize(("writer", "notes"), [("send", ["noted"] * 2), ("mail", ["noted"])])
+async def test_a_change_to_deps_that_either_of_two_threads_may_have_made_stays_with_a_warning(
+    caplog, monkeypatch, writer, notes
+):
+    """Both runs look alike. Undoing the change of `send` would lose that of `mail`, which has succeeded."""
+    from pydantic_ai import RunContext
+
+    together = Barrier(2, timeout=30)
+    warn_once.cache_clear()
+    monkeypatch.setattr(shared, "HEAD_STARTS_MAX", 0)
+
+    def work(name: str, deps: Deps) -> None:
+        meet = together.wait if step_attempt() == 1 else int
+        meet()
+        meet()  # Each thread has now run since the other one began.
+        deps.notes += ["noted"] * (name == writer)
+        meet()
+
+    def mail(run: RunContext[Deps]) -> None:
+        work("mail", run.deps)
+
+    def send(run: RunContext[Deps]) -> None:
+        work("send", run.deps)
+        if step_attempt() == 1:
+            raise ConnectionError
+
+    async def run(client, collected, _):
+        await with_tools(client, [mail, send], Deps(notes=collected))
+
+    assert await play(run, lambda: [[]] * 2, calls=["mail send"]) == notes
     assert "a change to `deps` stays" in caplog.text
 
 
-async def test_a_closure_that_outlives_the_handler_is_left_alone(caplog):
+async def test_a_closure_that_outlives_the_handler_is_left_alone():
     def build():
         failures = []
 
@@ -241,7 +217,6 @@ async def test_a_closure_that_outlives_the_handler_is_left_alone(caplog):
         return found
 
     assert await play(with_tools, fetch) == [1, 2, 3, 4, 5]
-    assert "may have changed" not in caplog.text
 
 
 def agent_with(client, **options):
@@ -311,8 +286,47 @@ async def graph_task(client, take, deps):
     await durable(flow, model_retry=RETRY).ainvoke(1)
 
 
-@pytest.mark.parametrize("run", [guardrail, on_handoff, output_validator, graph_node, graph_task])
-async def test_a_retried_hook_or_node_gets_its_closure_unchanged(run, caplog):
+async def tool_middleware(client, take, deps):
+    from langchain.agents import create_agent
+    from langchain.agents.middleware import wrap_tool_call
+    from langchain_openai import ChatOpenAI
+
+    from holdfast.agents.langgraph import durable
+
+    @wrap_tool_call
+    async def count(request, handler):
+        take(deps)
+        return await handler(request)
+
+    def publish() -> None:
+        """Publish the report."""
+
+    model = ChatOpenAI(model="scripted", api_key="none", base_url=str(client.base_url))
+    await durable(create_agent(model, [publish], middleware=[count]), tool_retry=RETRY).ainvoke({"messages": ["Go"]})
+
+
+async def error_hook(client, take, deps):
+    from pydantic_ai import Agent
+    from pydantic_ai.capabilities import AbstractCapability
+    from pydantic_ai.models.test import TestModel
+
+    from holdfast.agents.pydantic_ai import durable
+
+    class Fallback(AbstractCapability[Any]):
+        async def on_tool_execute_error(self, ctx, **_):
+            return take(deps)
+
+    def publish() -> None:
+        raise ConnectionError
+
+    await durable(Agent(TestModel(), name="clerk", tools=[publish], capabilities=[Fallback()])).run("Go")
+
+
+@pytest.mark.parametrize(
+    "run",
+    [guardrail, on_handoff, output_validator, graph_node, graph_task, tool_middleware, error_hook],
+)
+async def test_a_retried_hook_or_node_gets_its_closure_unchanged(run):
     def build():
         items, taken = ["a", "b", "c", "d"], []
 
@@ -324,13 +338,12 @@ async def test_a_retried_hook_or_node_gets_its_closure_unchanged(run, caplog):
 
         return take, taken
 
-    assert await play(run, build, calls=["publish"] * (run is on_handoff)) == ["d"]
-    assert "may have changed" not in caplog.text
+    assert await play(run, build, calls=["publish"] * (run in (on_handoff, tool_middleware))) == ["d"]
 
 
 @pytest.mark.parametrize("rows", [1, 100_000], ids=["compared", "too large"])
 @pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain])
-async def test_a_retried_tool_gets_a_table_in_deps_unchanged(run, rows, caplog):
+async def test_a_retried_tool_gets_a_table_in_deps_unchanged(run, rows):
     import pandas as pd
 
     def scale(deps: Deps) -> str:
@@ -346,7 +359,6 @@ async def test_a_retried_tool_gets_a_table_in_deps_unchanged(run, rows, caplog):
     UPLOADS.clear()
     await play(with_table, lambda: (scale, None))
     assert UPLOADS == [b"250"] * 2
-    assert "may have changed" not in caplog.text
 
 
 async def test_a_parallel_tool_does_not_hide_a_change_of_an_array_in_deps():
@@ -374,52 +386,88 @@ async def test_a_parallel_tool_does_not_hide_a_change_of_an_array_in_deps():
     assert UPLOADS == [b"250"] * 2
 
 
-async def test_a_node_that_only_uses_the_model_in_its_closure_is_retried_without_a_warning(caplog):
-    from langchain_openai import ChatOpenAI
-    from langgraph.graph import START, MessagesState, StateGraph
+async def test_a_retried_node_gets_a_table_in_its_state_unchanged():
+    import numpy as np
+    from langgraph.graph import START, StateGraph
 
     from holdfast.agents.langgraph import durable
 
-    async def run(client, *_):
-        model = ChatOpenAI(model="scripted", api_key="none", base_url=str(client.base_url))
+    class Sales(TypedDict):
+        cents: Any
 
-        async def ask(state):
-            answer = await model.ainvoke("Go")
-            if step_attempt() == 1:
-                raise ConnectionError
-            return {"messages": [answer]}
+    def scale(state: Sales) -> None:
+        state["cents"][0] //= 10
+        UPLOADS.append(b"%d" % state["cents"][0])
+        if step_attempt() == 1:
+            raise ConnectionError
 
-        graph = StateGraph(MessagesState).add_sequence([("first", ask), ("second", ask)]).add_edge(START, "first")
-        await durable(graph.compile(), model_retry=RETRY).ainvoke({"messages": []})
+    async def run(*_):
+        graph = StateGraph(Sales).add_node(scale).add_edge(START, "scale")
+        await durable(graph.compile(), model_retry=RETRY).ainvoke({"cents": np.array([2500])})
 
+    UPLOADS.clear()
     await play(run, lambda: (None, None), calls=[])
-    assert "may have changed" not in caplog.text
+    assert UPLOADS == [b"250"] * 2
 
 
-@pytest.mark.parametrize("cache", ["cached property", "private dict"])
-async def test_a_cache_that_an_earlier_tool_has_filled_does_not_prevent_a_replay(cache):
-    class Rates:
-        def __init__(self) -> None:
-            self._known = {}
+@pytest.mark.parametrize("calls", ["send", "mail send"])
+async def test_a_task_that_a_failed_tool_has_left_does_not_change_the_deps_of_its_retry(calls):
+    from pydantic_ai import RunContext
 
-        @cached_property
-        def euro(self) -> int:
-            return 1
+    may_note, has_noted, tasks = asyncio.Event(), asyncio.Event(), []
 
-        def dollar(self) -> int:
-            return self._known.setdefault("USD", 2)
+    async def note(deps: Deps) -> None:
+        await may_note.wait()
+        deps.notes.append("late")
+        has_noted.set()
 
-    def build():
-        rates, items, taken = Rates(), ["a", "b"], []
+    async def let_it_note() -> None:
+        may_note.set()
+        await has_noted.wait()
 
-        def quote() -> int:
-            return rates.euro if cache == "cached property" else rates.dollar()
+    async def send(run: RunContext[Deps]) -> None:
+        if step_attempt() == 1:
+            tasks.append(asyncio.create_task(note(run.deps)))
+            raise ConnectionError
+        await let_it_note()
+        run.deps.notes.append("sent")
 
-        def take() -> None:
-            taken.append(items.pop())
-            if step_attempt() == 1:
-                raise ConnectionError
+    async def mail(run: RunContext[Deps]) -> None:
+        await has_failed.wait()
+        await let_it_note()
+        run.deps.notes.append("mailed")
 
-        return [quote, take], taken
+    async def run(client, notes, _):
+        await with_tools(client, [mail, send], Deps(notes=notes))
 
-    assert await play(with_tools, build, calls=["quote", "take"]) == ["b"]
+    def schedule_and_tell(*given: Any) -> None:
+        schedule(*given)
+        has_failed.set()
+
+    has_failed, schedule = asyncio.Event(), Retries.schedule
+    with patch.object(Retries, "schedule", schedule_and_tell):
+        assert await play(run, lambda: [[]] * 2, calls=[calls]) == ["mailed"] * ("mail" in calls) + ["sent"]
+
+
+async def test_a_request_to_a_model_is_retried_without_a_replay():
+    from pydantic_ai import Agent
+    from pydantic_ai.messages import ModelResponse, TextPart
+    from pydantic_ai.models.function import FunctionModel
+
+    from holdfast.agents.pydantic_ai import durable
+
+    service = Service("reports")
+
+    async def answer(messages, info):
+        if step_attempt() == 1:
+            raise ConnectionError
+        return ModelResponse([TextPart("done")])
+
+    @service.handler
+    async def report(ctx: Context) -> int:
+        agent = durable(Agent(FunctionModel(answer), name="clerk"), model_retry=RETRY, stream=False)
+        await agent.run("Go")
+        return ctx.attempt
+
+    async with Engine([service], replay="never") as engine:
+        assert await engine.call(report) == 1

@@ -35,7 +35,6 @@ from holdfast.adapters import (
     handler_module,
     interrupt_step,
     skip_frames,
-    watch_closure,
 )
 from holdfast.agents._calls.approvals import ASKING_AGENT, request_approval
 from holdfast.agents._calls.failures import ENDING_RULES
@@ -109,7 +108,7 @@ _RECORD: Any = _RecordSerde()
 def _as_bytes(run: Callable[..., Awaitable[bytes | Exception]]) -> Callable[..., Awaitable[bytes]]:
     """The handler gets only bytes, because the serde raises an exception instead of recording it.
 
-    An agent's step changes only a working copy of its data, so its retry needs no replay; but see `watch_closure`."""
+    A request to a model is retried in place. A step that runs the application's code is not: see `Loan.draft`."""
     return cast("Callable[..., Awaitable[bytes]]", retried_in_place(run))
 
 
@@ -192,15 +191,13 @@ class AgentSteps:
             pause_limit=is_named and not has_fallback,  # The fallback is under the same limit.
         )(_as_bytes(run), arguments)
 
-    async def tool(
-        self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = (), function: object = None
-    ) -> bytes:
+    async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
         """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value."""
         identity = call_identity(call_id, tool, arguments)
         async with self.tool_items(tool, call_id, arguments):
             self._open_calls += 1
             try:
-                return await self.tool_step(tool, identity, call, raises=raises, function=function)
+                return await self.tool_step(tool, identity, call, raises=raises)
             except FinalError as error:
                 if self._open_calls > 1 and not isinstance(error, Cancelled) and not began_on_earlier_sdk(ENDING_RULES):
                     # The framework will drop the parallel calls, even those whose results are only being recorded.
@@ -210,20 +207,15 @@ class AgentSteps:
             finally:
                 self._open_calls -= 1
 
-    async def tool_step(
-        self, tool: str, identity: str, call: Call, *, raises: Raises = (), function: object = None
-    ) -> bytes:
-        """Run one step of a tool call that may have several, without emitting items.
-
-        ``function`` is the user's, if that is known. Its closure is watched for the sake of a retry."""
+    async def tool_step(self, tool: str, identity: str, call: Call, *, raises: Raises = ()) -> bytes:
+        """Run one step of a tool call that may have several, without emitting items."""
         mcp_call = ToolCall(tool)
 
         async def run() -> bytes | Exception:
             enter_step(tool)
             set_step_details(tool=tool)
             await mcp_call.note_execution()
-            with watch_closure(function):
-                return await call()
+            return await call()
 
         result = await self._as_tool(tool, tool=tool, identity=identity, run=run, raises=raises)
         mcp_call.note_result()

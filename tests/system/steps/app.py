@@ -245,7 +245,6 @@ class Interpreter:
         elif stage.kind == "collect":
             shared: dict[str, Any] = {"amount": PASSED, "collected": []}
             yield [self.issue(step, shared) for step in stage.steps]
-            self.ledger.note("collected", stage.steps[0].name, len(shared["collected"]))
         else:
             yield [self.issue(step) for step in stage.steps]
 

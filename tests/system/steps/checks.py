@@ -69,6 +69,11 @@ def _may_see_changes(program: Program, step: Step) -> bool:
     return step.changed_by in ("task", "thread") and _may_have_neighbours(program, step)
 
 
+def _is_unproven(step: Step) -> bool:
+    """A step that fails during a cleanup may have begun uncompared."""
+    return not step.only_reads or step.pace == "until cleanup"
+
+
 def _has_lost_its_permit(program: Program) -> bool:
     """A thread keeps its permits, so no replay can begin beside one that hangs under a limit of 1."""
     return program.guard == "limit" and any(step.pace == "hangs" and not step.is_async for step in program.steps)
@@ -79,7 +84,7 @@ def _ending(program: Program, ledger: Ledger) -> Faults:
         return
     awaited = {step.awaits for step in program.steps}
     blocking = [step for step in program.steps if step.name in awaited and not ledger.find("booked", step.name)]
-    if ledger.outcome == "held" and any(not step.only_reads and ledger.find("failed", step.name) for step in blocking):
+    if ledger.outcome == "held" and any(_is_unproven(step) and ledger.find("failed", step.name) for step in blocking):
         return
     expected = "cancelled" if program.cancelled_step else "failed" if program.fails else "succeeded"
     if ledger.outcome != expected:
@@ -106,10 +111,7 @@ def _arguments(program: Program, ledger: Ledger) -> Faults:
         wrong = next((each for each in reads if each.value != PASSED), None)
         if wrong is None or _may_see_changes(program, step):
             continue
-        is_awaited = _has_lost_its_permit(program) or any(each.awaits == step.name for each in program.steps)
-        is_doubtful = step.pace == "until cleanup"  # It may have begun uncompared.
-        if not (is_doubtful and is_awaited and _has_waited(reads[0], wrong, RETRY_WAIT_SECONDS)):
-            yield "arguments", f"{step} read {wrong.value} instead of {PASSED}"
+        yield "arguments", f"{step} read {wrong.value} instead of {PASSED}"
 
 
 def _given_up(program: Program, ledger: Ledger) -> Faults:
@@ -180,18 +182,16 @@ def _summary(program: Program, ledger: Ledger) -> dict[str, object]:
     for step in _required_steps(program):
         if not _may_see_changes(program, step):
             summary[f"the booking of {step.name}"] = {each.value for each in ledger.find("booked", step.name)}
-    for stage in program.stages:
-        if any(each.value == len(stage.steps) for each in ledger.find("collected", stage.steps[0].name)):
-            summary[f"the collection of {stage.steps[0].name}"] = "complete"
     return summary
 
 
 def changes(program: Program, earlier: Ledger, ledger: Ledger) -> Faults:
     """Yield what differs from the earlier ledger, if that is correct.
 
-    That release let a retry run although its step had changed a closure or a default. Such a retry now waits."""
+    That release let a retry run although its step had changed a closure or a default, or had begun uncompared.
+    Such a retry now waits."""
     bound = [step for step in program.steps if step.argument in (*DEFAULTS, "closure")]
-    has_changed = any(step.changed_by in ("step", "task", "thread") for step in bound)
+    has_changed = any(step.changed_by for step in bound) or any(step.pace == "until cleanup" for step in program.steps)
     if has_changed and ledger.outcome in ("held", "without a permit"):
         return
     if earlier.outcome not in ("held", "without a permit") and not any(faults_of(program, earlier)):

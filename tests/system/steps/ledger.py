@@ -18,7 +18,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 class Ledger:
     """The events of a step are "issued" (in each replay too), "began", "read", "failed", "changed" (by what it left
-    behind), "cancelled", "booked" and "ended". The handler notes "collected" and "cleanup", and the caller "call",
+    behind), "cancelled", "booked" and "ended". The handler notes "cleanup", and the caller "call",
     "cancel", "accepted" (the cancellation), "insist", "answered" (the first of two runs) and "outcome"."""
 
     def __init__(self, directory: Path, program: str) -> None:

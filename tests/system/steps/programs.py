@@ -167,7 +167,7 @@ class _Drawing:
         argument = self._random.choice([*DEFAULTS, "closure"])
         quick, failing, last = (Step(next(self._names), self._chance(0.5), argument) for _ in range(3))
         failing = replace(failing, faults=("error",), awaits=quick.name)
-        return Stage("collect", (replace(last, awaits=failing.name), failing, quick))
+        return Stage("collect", (replace(last, pace="slow"), failing, quick))
 
     def _giving_up(self) -> Stage:
         hangs = not self._is_saga and self._takes_long_wait()

@@ -1,19 +1,18 @@
-"""Tells how the values in a step's closure and defaults have changed, part by part.
+"""Tells which parts of the values in a step's closure and defaults have changed.
 
 A fingerprint only says whether an argument is provably the same. That is too coarse for a closure, which holds whole
-objects of which the step uses a field, and shares them with the handler and with other steps. So this module says which
-*part*, such as a list or an object, has changed, and in which way. `watched` decides what that means for a retry.
+objects that the handler goes on changing, and parts that outlive it. So this module compares each *part*, such as a
+list or an object, and can accept a change that a replay would repeat. `watched` does that.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterable
-from enum import IntEnum, auto
-from functools import partial
+from functools import cached_property, partial
 from inspect import getattr_static
 from operator import is_
-from types import CellType, FunctionType, MemberDescriptorType
+from types import CellType, FunctionType
 from typing import Any
 
 from holdfast._handler.sameness.fingerprint import MEMBERS_PER_OBJECT, are_equal
@@ -42,30 +41,25 @@ _Members = tuple[list[Any], list[Any]]
 """The keys of a part, unless it is a sequence, and its values."""
 
 
-class Change(IntEnum):
-    FILLED = auto()
-    """It has a new key or attribute, or a value in place of None, as a cache does after its use."""
-    APPENDED = auto()
-    """A sequence has grown at its end, or a set has a new member."""
-    OVERWRITTEN = auto()
-    """Something that it held is gone."""
-
-
 class Part:
     """A container, an object, a variable's cell, or an opaque value, with what it held when it was last read."""
 
-    __slots__ = ("change", "filled", "is_of_client", "is_opaque", "members", "value")
+    __slots__ = ("cached", "is_changed", "is_opaque", "members", "value")
 
-    def __init__(self, value: Any, members: _Members, *, is_of_client: bool, is_opaque: bool) -> None:
+    def __init__(self, value: Any, members: _Members, *, is_opaque: bool) -> None:
         self.value = value
         self.members = members
-        self.is_of_client = is_of_client
-        """Whether it belongs to what may be a client, such as a cache on disk, whose state changes with any use."""
         self.is_opaque = is_opaque
         """Whether it is read like a fingerprint, which is slow."""
-        self.filled: tuple[Any, ...] = ()  # the keys that were FILLED
-        self.change: Change | None = None
-        """The worst that `Contents.compare` has found."""
+        self.is_changed = False
+        """Whether `Contents.compare` has found any change other than those in `cached`."""
+        self.cached: tuple[str, ...] = ()  # the names of the cached properties that it has gained
+
+    def clear_cached(self) -> None:
+        """Undo the use of its cached properties, whose values the step may have changed as well."""
+        for name in self.cached:
+            vars(self.value).pop(name, None)
+        self.cached, self.members = (), _members_of(self.value)
 
 
 def bound_data(function: Any, others: Iterable[Any], lasting: LastingValues) -> list[tuple[str, Any]]:
@@ -108,8 +102,8 @@ class Contents:
         self._unread: list[object] = []  # the parts that were too large, or that a thread was changing
         self._unreadable: list[object] = []  # those that hide their state
         seen = set[int]()
-        plain, of_clients = deque[Any]([value]), deque[Any]()
-        while queue := plain or of_clients:
+        queue = deque[Any]([value])
+        while queue:
             each = queue.popleft()
             if not _may_be_data(class_of(each), app) or id(each) in seen or id(each) in lasting:
                 continue
@@ -119,15 +113,13 @@ class Contents:
                 break
             self.members += MEMBERS_PER_OBJECT
             try:
-                self._read(each, queue, of_clients)
+                self._read(each, queue)
             except Exception:  # noqa: BLE001 - it is too large, or is being changed by a thread
                 self._unread.append(each)
 
-    def _read(self, value: Any, queue: deque[Any], of_clients: deque[Any]) -> None:
-        """Note one value, and add what it holds to its own ``queue``, or to that for the parts of clients."""
+    def _read(self, value: Any, queue: deque[Any]) -> None:
+        """Note one value, and add what it holds to the ``queue``."""
         kind, nature = class_of(value), nature_of(value, self._app)
-        if nature == "opaque" and hasattr(kind, "close") and not is_stream(kind):
-            queue = of_clients
         if nature == "opaque" and is_stream(kind):
             self.streams.append(stream := Stream(value, self._app))
             queue += stream.inner
@@ -138,12 +130,12 @@ class Contents:
             self._count(len(held))
             queue += held
         elif nature == "opaque" and kind is not CellType and not is_read_by_attributes(kind, self._app):
-            self._read_opaque(value, is_of_client=queue is of_clients)
+            self._read_opaque(value)
         elif nature != "handle":
             if nature == "container":
                 self._count(len(value))
             keys, values = members = _members_of(value)
-            self.parts.append(Part(value, members, is_of_client=queue is of_clients, is_opaque=False))
+            self.parts.append(Part(value, members, is_opaque=False))
             if nature == "container" and kind.__dictoffset__:
                 queue.append(vars(value))
             elif nature != "container" and kind is not CellType:
@@ -157,52 +149,29 @@ class Contents:
             raise OverflowError
         self.members += members
 
-    def _read_opaque(self, value: Any, *, is_of_client: bool) -> None:
+    def _read_opaque(self, value: Any) -> None:
         reader = OpaqueReader(self._app, self._members_max - self.members)
         state = reader.read(value)
         self.members = self._members_max - reader.members_left
         if state is not None:
-            self.parts.append(Part(value, ([], state), is_of_client=is_of_client, is_opaque=True))
+            self.parts.append(Part(value, ([], state), is_opaque=True))
         if state is None or not reader.is_complete:
             (self._unread if reader.is_too_large else self._unreadable).append(value)
-
-    def keep_only_opaque(self) -> None:
-        """Forget the containers and ordinary objects, and keep the streams and the values with state in C."""
-        self.parts = [each for each in self.parts if each.is_opaque]
-        self._unread = [each for each in self._unread if nature_of(each, self._app) == "opaque"]
 
     def unknown(self) -> list[object]:
         """Return the parts of which `compare` would miss a change. Telling immutable ones may copy them."""
         return self._unread + [each for each in self._unreadable if not is_immutable(each)]
 
     def compare(self, *, with_opaque: bool) -> None:
-        """Note in each part how it has changed since it was last read."""
+        """Note in each part whether it has changed since it was last read."""
         for part in self.parts:
             if not part.is_opaque:
                 before = part.members
-                if self._read_again(part) and (change := self._change_of(part, before)) is not None:
-                    part.change = max(change, part.change or change)
+                if self._read_again(part):
+                    self._note_change(part, before)
             elif with_opaque:
                 state = OpaqueReader(self._app, self._members_max).read(part.value)
-                if not are_equal(part.members[1], state, self._app):
-                    part.change = Change.OVERWRITTEN
-
-    def filled_caches(self) -> set[int]:
-        """Return the ids of the parts that `compare` has found FILLED, if that looks like the use of a cache: they lie
-        below a private attribute, or have gained only attributes that are private or that their class computes."""
-        private, found = set[int](), set[int]()
-        for part in self.parts if any(each.change is Change.FILLED for each in self.parts) else ():
-            (keys, values), kind, is_private = part.members, class_of(part.value), id(part.value) in private
-            is_object = not part.is_opaque and kind is not CellType and nature_of_class(kind, self._app) != "container"
-            if is_private:
-                private.update(map(id, values))
-            elif is_object:
-                private.update(id(each) for name, each in zip(keys, values, strict=True) if name.startswith("_"))
-            if part.change is Change.FILLED and (
-                is_private or (is_object and all(_is_cache(kind, name) for name in part.filled))
-            ):
-                found.add(id(part.value))
-        return found
+                part.is_changed |= not are_equal(part.members[1], state, self._app)
 
     def accept_changes(self) -> None:
         """Let the changes since the last `compare` count as none, except for those of opaque parts.
@@ -210,7 +179,10 @@ class Contents:
         The data that they have added is not read, so it becomes `unknown`."""
         for part in self.parts:
             before = part.members[1]
-            if not part.is_opaque and self._read_again(part) and not self._unread:
+            if part.is_opaque or not self._read_again(part):
+                continue
+            part.is_changed |= bool(part.cached)  # Clearing those might undo this change.
+            if not self._unread:
                 known = {*map(id, before)}
                 added = (each for each in part.members[1] if id(each) not in known)
                 self._unread += (each for each in added if holds_mutable_data(None, [each], self._app))
@@ -226,27 +198,17 @@ class Contents:
         part.members = now
         return True
 
-    def _change_of(self, part: Part, before: _Members) -> Change | None:
-        (old_keys, old_values), (new_keys, new_values) = before, part.members
-        is_set = issubclass(class_of(part.value), set)
-        old = dict(zip(map(_key_of, old_keys), old_values, strict=False) if old_keys else enumerate(old_values))
-        new = dict(zip(map(_key_of, new_keys), new_values, strict=False) if new_keys else enumerate(new_values))
-        if not (old.keys() <= new.keys() if is_set else [*old] == [*new][: len(old)]):
-            return Change.OVERWRITTEN
-        changes: list[Change] = []
-        filled: list[Any] = []
-        for key, value in new.items():
-            if key in old and are_equal([old[key]], [value], self._app):
-                continue
-            if old.get(key) is not None or is_stream(class_of(value)):  # A new iterator is no cache, but is used up.
-                changes.append(Change.OVERWRITTEN)
-            elif is_set or (key not in old and not new_keys):
-                changes.append(Change.APPENDED)
-            else:
-                changes.append(Change.FILLED)
-                filled.append(key)
-        part.filled += tuple(filled)
-        return max(changes, default=None)
+    def _note_change(self, part: Part, before: _Members) -> None:
+        (old_keys, old_values), (keys, values), kind = before, part.members, class_of(part.value)
+        if issubclass(kind, set):
+            old_keys, keys = sorted(old_keys, key=id), sorted(keys, key=id)
+            old_values, values = old_keys, keys
+        elif keys and not issubclass(kind, dict):
+            gained = tuple(keys[len(old_keys) :])
+            if all(isinstance(getattr_static(kind, name, None), cached_property) for name in gained):
+                part.cached += gained
+                keys, values = keys[: len(old_keys)], values[: len(old_keys)]
+        part.is_changed |= not (are_equal(old_keys, keys, self._app) and are_equal(old_values, values, self._app))
 
 
 def _members_of(value: Any) -> _Members:
@@ -269,14 +231,3 @@ def _members_of(value: Any) -> _Members:
 
 def _are_identical(old: list[Any], new: list[Any]) -> bool:
     return len(old) == len(new) and all(map(is_, old, new))
-
-
-def _key_of(key: Any) -> Any:
-    """Return what identifies a key without calling its ``__hash__``."""
-    return key if type(key) in SCALARS else (id(key),)
-
-
-def _is_cache(kind: Any, name: str) -> bool:
-    """Return whether reading the object may have filled the attribute: it is private, or its class computes it."""
-    computed = class_of(getattr_static(kind, name, None))
-    return name.startswith("_") or (computed is not MemberDescriptorType and hasattr(computed, "__get__"))

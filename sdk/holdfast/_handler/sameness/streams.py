@@ -1,4 +1,4 @@
-"""Tells whether a file or an iterator has been used up, without reading from it."""
+"""Tells whether a file or an iterator has been used, without reading from it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import gc
 from collections.abc import AsyncIterator, Iterator
 from functools import lru_cache
 from inspect import GEN_CREATED, getgeneratorstate
-from io import BytesIO, IOBase, StringIO, TextIOWrapper
+from io import IOBase, TextIOWrapper
 from operator import is_
 from types import AsyncGeneratorType, CellType, FrameType, GeneratorType
 from typing import Any
@@ -29,21 +29,20 @@ def is_stream(kind: Any) -> bool:
 class Stream:
     """A file or an iterator, and how far it had got when this was created."""
 
-    __slots__ = ("_position", "_size", "_variables", "hides_use", "inner", "is_input", "value")
+    __slots__ = ("_position", "_variables", "hides_use", "inner", "value")
 
     def __init__(self, value: Any, app: str) -> None:
         self.value = value
         self._position = _position_of(value)
-        self._size = _size_of(value)
         kind = class_of(value)
         held = _held_by(value) if self._position is None or not issubclass(kind, IOBase | GeneratorType) else []
         has_code = kind in (GeneratorType, AsyncGeneratorType) or is_own_class(kind, {app})
         self._variables = held if has_code and self._position is None else None
         self.inner = [each for each in held if is_stream(class_of(each))]
         """The streams from which it reads, as a CSV reader does from its file."""
-        self.is_input = not issubclass(kind, IOBase) or _is_readable(value)
+        is_input = not issubclass(kind, IOBase) or _is_readable(value)
         shows_use = self._position is not None or (bool(self.inner) and not issubclass(kind, TextIOWrapper))
-        self.hides_use = self.is_input and not shows_use
+        self.hides_use = is_input and not shows_use
         """Whether reading may show neither in it nor in `inner`, as in a text file that is being iterated."""
 
     @property
@@ -54,11 +53,6 @@ class Stream:
             return False
         now = _held_by(self.value)
         return len(now) != len(self._variables) or not all(map(is_, now, self._variables))
-
-    @property
-    def is_used_up(self) -> bool:
-        """Whether it has moved because it was read or closed. A file that has grown was written instead."""
-        return self.is_input and self.has_moved and not 0 <= self._size < _size_of(self.value)
 
 
 def _position_of(value: Any) -> object:
@@ -76,11 +70,6 @@ def _position_of(value: Any) -> object:
     if package_of(kind) in _COUNTING_PACKAGES and hasattr(kind, "__length_hint__"):
         return value.__length_hint__()
     return None
-
-
-def _size_of(value: Any) -> int:
-    """Return the size of an open file in memory, or else -1."""
-    return len(value.getvalue()) if class_of(value) in (BytesIO, StringIO) and not value.closed else -1
 
 
 def _is_readable(file: Any) -> bool:

@@ -23,7 +23,7 @@ from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from holdfast._values.classes.handles import is_python_class
-from holdfast.adapters import watch_uncopied
+from holdfast.adapters import retry_by_replay
 from holdfast.agents._recording.values import warn_once
 from holdfast.agents._shared_data.activity import Threads, follow
 from holdfast.agents._shared_data.changes import Changes, apply_changes
@@ -59,7 +59,7 @@ class Shared:
         self.value = value
         self._opaque = opaque
         self._copy: WorkingCopy | None = None  # None until a step runs, and if the object has no data
-        self._is_spoiled = False  # an abandoned thread may still change the copy
+        self._is_spoiled = False  # an abandoned thread or task may still change the copy
         self._running: list[Draft] = []
         self._unapplied: set[Loan] = set()  # those whose record is on its way to the handler
         self._head_start: _HeadStart | None = None
@@ -124,6 +124,14 @@ class Shared:
         self._unwatched.add(draft)
         return False
 
+    def note_leftover(self, draft: Draft | None) -> None:
+        """Call this around each turn of a task that a failed step has left: first with None, then with its draft.
+
+        Its changes then stay pending until the copy is replaced, so that no parallel step records them."""
+        self._is_spoiled = True
+        if self._copy is not None and self._copy.size <= WATCHED_PARTS_MAX:
+            self._note(self._running if draft is None else [draft])
+
     def note(self, draft: Draft, is_certain: bool = False) -> WorkingCopy:
         """Look for changes on behalf of a running step. ``is_certain`` is whether no other step has had a turn."""
         others = [] if is_certain else self._running if self._head_start is None else [self._head_start.draft]
@@ -153,6 +161,7 @@ class Shared:
     def discard(self, draft: Draft, loan: Loan, is_cancelled: bool) -> None:
         if draft in self._running:
             self._is_spoiled |= is_cancelled
+            draft.has_failed = True
             if self.note(draft).discard(draft):
                 loan.warn_of_kept_change()
             self._end(draft)
@@ -183,12 +192,12 @@ class Loan:
         self.is_open = False
         self._shared.release(self)
 
-    def draft(self, *, may_hold_streams: bool = True) -> _Drafting:
+    def draft(self) -> _Drafting:
         """In the step: provide the object for one execution, and undo the changes that it does not commit.
 
-        The copy shares files, iterators and tables with the object, so only a replay undoes their use."""
-        if may_hold_streams:
-            watch_uncopied(self._name, self._shared.value)
+        That is not enough for a retry. The copy shares files and tables with the object, and the step's tools and hooks
+        may change their closures, or leave tasks behind. So only a replay gives a retry its data."""
+        retry_by_replay(self._name)
         return _Drafting(self._shared, self)
 
     def warn_of_kept_change(self) -> None:
@@ -226,6 +235,7 @@ class Draft:
         self._loan = loan
         self.value = value
         self.is_running = True
+        self.has_failed = False
         self.threads = Threads()
 
     def watch(self, work: Awaitable[T]) -> Awaitable[T]:
@@ -249,6 +259,8 @@ class Draft:
         error: BaseException | None = None
         while True:
             is_watched = self.is_running and shared.begin_turn(self)
+            if is_leftover := self.has_failed:
+                shared.note_leftover(None)
             try:
                 awaited = work.send(None) if error is None else work.throw(error)
             except StopIteration as end:
@@ -257,6 +269,8 @@ class Draft:
                 error = None
                 if is_watched and self.is_running:
                     shared.note(self, is_certain=True)
+                elif is_leftover:
+                    shared.note_leftover(self)
             try:
                 yield awaited
             except BaseException as thrown:  # noqa: BLE001 - it is passed on

@@ -29,7 +29,7 @@ from langgraph.store.base import BaseStore, Op, Result
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import UsageError
-from holdfast.adapters import began_on_earlier_sdk, watch_closure
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._recording.values import decode, encode
 from holdfast.agents._shared_data.data import copy_data
 from holdfast.agents._steps import record
@@ -164,10 +164,9 @@ class Entrypoint:
         async def execute(given: tuple[Any, Any], _: RunnableConfig) -> Any:
             call = partial(guard_function(function), *given[0], **given[1])
             MAY_BLOCK.set(not iscoroutinefunction(function))
-            with watch_closure(function):
-                result = call() if iscoroutinefunction(function) else await asyncio.to_thread(call)
-                MAY_BLOCK.set(False)
-                return await result if asyncio.iscoroutine(result) else result
+            result = call() if iscoroutinefunction(function) else await asyncio.to_thread(call)
+            MAY_BLOCK.set(False)
+            return await result if asyncio.iscoroutine(result) else result
 
         async def step(*args: Any, **kwargs: Any) -> Any:
             return await self._run.node(

@@ -120,7 +120,7 @@ class Work:
 
     async def execute(self) -> bytes | Exception:
         """Call the function, and return the encoded outcome, or why that can't be recorded."""
-        async with self.input.draft(may_hold_streams=False) as state, self.context.draft() as context:
+        async with self.input.draft() as state, self.context.draft() as context:
             return await self._execute(state, context)
 
     async def _execute(self, state: Draft, context: Draft) -> bytes | Exception:

@@ -21,7 +21,7 @@ from langgraph.pregel import Pregel
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError
-from holdfast.adapters import began_on_earlier_sdk, current_context, watch_closure
+from holdfast.adapters import began_on_earlier_sdk, current_context
 from holdfast.agents._recording.values import AGENT_RULES
 from holdfast.agents.langgraph._caught import Catches
 from holdfast.agents.langgraph._checkpoints import MAY_BLOCK
@@ -138,8 +138,7 @@ def _step(
 ) -> Function:
     async def execute(value: Any, config: RunnableConfig) -> Any:
         MAY_BLOCK.set(private.runs_in_thread(runnable))
-        with watch_closure(private.own_function_of(runnable)):
-            return await guard_runnable(runnable).ainvoke(value, config)
+        return await guard_runnable(runnable).ainvoke(value, config)
 
     return lambda value, config: run_of(config).node(
         name, execute, value, config, policy=policy, is_router=is_router, catches=catches

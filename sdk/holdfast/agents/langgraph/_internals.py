@@ -219,16 +219,6 @@ def asked_question() -> Any:
     return frame.f_locals.get("value")
 
 
-def own_function_of(runnable: object) -> object:
-    """Return the application's function from which a runnable was made, or None."""
-    if not isinstance(runnable, RunnableCallable | RunnableLambda):
-        return None
-    function: Any = getattr(runnable, "afunc", None) or getattr(runnable, "func", None)
-    if isinstance(function, partial) and function.func is run_in_executor:
-        function = function.args[1]
-    return None if str(getattr(function, "__module__", "")).startswith(("langgraph.", "langchain.")) else function
-
-
 def with_functions(runnable: Runnable[Any, Any], wrap: Callable[[Any], Any]) -> Runnable[Any, Any]:
     """Return a copy of a tool, or of a runnable that was made from a function, with its functions wrapped.
 

@@ -133,7 +133,6 @@ class GraphRun:
         policy: NodePolicy,
         node: str,
         catches: Catches,
-        tool: object,
     ) -> Any:
         """Run a tool call as a step. The options of its ``node`` apply unless the tool has its own."""
         own = policy.step_options(self._options.get("tool_retry")) | self._options.get("nodes", {}).get(node, {})
@@ -163,8 +162,7 @@ class GraphRun:
         work.catches = catches
         work.tool_call = ToolCall(call_id, tool_options(self._options, name).get("at_most_once", False), arguments)
         async with steps.tool_items(name, call_id, call["args"]):
-            called = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
-            start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises, function=called)
+            start = partial(steps.tool_step, name, identity, work.execute, raises=self._raises)
             result = await self._complete(work, state, start, noted)
             self.leftovers.finish_call(noted, result)
             return result

@@ -68,7 +68,7 @@ async def _build(run: GraphRun, name: str, schema: Any, values: dict[str, Any]) 
     loan = Shared.of(values, OPAQUE).lend("state", STEP_NAME)
 
     async def execute() -> bytes | Exception:
-        async with loan.draft(may_hold_streams=False) as draft:
+        async with loan.draft() as draft:
             try:
                 state = schema(**draft.value)
             except Exception as error:  # noqa: BLE001 - the handler raises it

@@ -157,7 +157,6 @@ class ToolSteps:
             policy=self.policy,
             node=self.name,
             catches=self.catches,
-            tool=node.tools_by_name.get(call["name"]),
         )
         if self.notes_results:
             note_results(result)

@@ -22,7 +22,6 @@ from agents.sandbox import SandboxAgent
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import UsageError
-from holdfast.adapters import watch_closure
 from holdfast.agents.openai_agents._mcp import StepServer, note_tool
 from holdfast.agents.openai_agents._model import StepModel, StepProvider, settings_problem
 from holdfast.agents.openai_agents._run import AgentRun
@@ -122,8 +121,7 @@ class AgentCopies:
                 return self.agent(await handoff.on_invoke_handoff(wrapper, arguments))
 
             async def execute(own: RunContextWrapper[Any]) -> None:
-                with watch_closure(private.callback_of(handoff)):
-                    await handoff.on_invoke_handoff(own, arguments)
+                await handoff.on_invoke_handoff(own, arguments)
 
             await run.call(name, wrapper, execute, partial(run.steps.other, name, raises=[ModelBehaviorError]))
             return self.agent(target)

@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache, wraps
-from types import FunctionType
 from typing import Any, cast
 
 from agents import (
@@ -294,15 +293,6 @@ def agent_of_tool(tool: FunctionTool) -> Agent[Any] | None:
 def target_of(handoff: Handoff[Any, Any]) -> Agent[Any] | None:
     """Return the agent that was passed to ``handoff()``. A hand-built Handoff chooses its agent when it is invoked."""
     return None if handoff._agent_ref is None else cast("Agent[Any] | None", handoff._agent_ref())
-
-
-def callback_of(handoff: Handoff[Any, Any]) -> object:
-    """Return the ``on_handoff`` that was passed to ``handoff()``, or None. Only a closure holds it."""
-    invoke: Any = handoff.on_invoke_handoff
-    for function in (invoke, *getattr(invoke, "args", ())):
-        if type(function) is FunctionType and "on_handoff" in (names := function.__code__.co_freevars):
-            return (function.__closure__ or ())[names.index("on_handoff")].cell_contents
-    return None
 
 
 def set_target(handoff: Handoff[Any, Any], agent: Agent[Any]) -> None:

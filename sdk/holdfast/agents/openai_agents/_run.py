@@ -21,7 +21,7 @@ from agents import AgentBase, AgentsException, ModelProvider, RunContextWrapper
 from agents.usage import deserialize_usage
 
 import holdfast.agents.openai_agents._internals as private
-from holdfast.adapters import began_on_earlier_sdk, watch_closure
+from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._calls.failures import FailureLatch
 from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._recording.errors import as_terminal
@@ -98,6 +98,5 @@ class AgentRun:
 async def call_function(function: Callable[..., Any], *arguments: Any) -> Any:
     """In a step: call a user's function. A plain one runs in a thread, because it may block."""
     is_async = iscoroutinefunction(function)
-    with watch_closure(function):
-        result = function(*arguments) if is_async else await asyncio.to_thread(function, *arguments)
-        return await result if isawaitable(result) else result
+    result = function(*arguments) if is_async else await asyncio.to_thread(function, *arguments)
+    return await result if isawaitable(result) else result

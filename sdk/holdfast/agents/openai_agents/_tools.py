@@ -150,8 +150,7 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
         own.agent, own.run_config = original_of(own.agent), original_of(own.run_config)
         return [await private.invoke_tool(tool, own, arguments, supply_arguments, is_raised), private.tool_notes(own)]
 
-    function = getattr(tool, "__wrapped__", None)
-    start = partial(run.steps.tool, tool.name, context.tool_call_id, json_arguments(arguments), function=function)
+    start = partial(run.steps.tool, tool.name, context.tool_call_id, json_arguments(arguments))
     with run.failures.watching(FinalError):  # The runner would replace it with an error of its own.
         result, notes = await run.call(tool.name, context, execute, start, masks_secrets=True)
     vars(context).update(notes)
@@ -191,7 +190,7 @@ def _custom_tool(tool: agents.CustomTool, run: AgentRun) -> agents.CustomTool:
         if is_handler_code(run.steps.options, tool.name):
             with run.steps.delegating(call_identity(context.tool_call_id, tool.name, text)):
                 return await call_function(tool.on_invoke_tool, context, text)
-        start = partial(run.steps.tool, tool.name, context.tool_call_id, text, function=tool.on_invoke_tool)
+        start = partial(run.steps.tool, tool.name, context.tool_call_id, text)
         with run.failures.watching(FinalError):
             return await run.call(tool.name, context, lambda own: call_function(tool.on_invoke_tool, own, text), start)
 

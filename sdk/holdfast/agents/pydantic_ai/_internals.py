@@ -208,9 +208,3 @@ def _copied(value: Any, changed: dict[str, Any]) -> Any:
     twin = object.__new__(value.__class__)
     vars(twin).update(vars(value) | changed)
     return twin
-
-
-def function_of_tool(tool: object) -> object:
-    """Return the user's function behind a tool of a ``FunctionToolset``; None for any other tool."""
-    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    return getattr(schema, "function", None)

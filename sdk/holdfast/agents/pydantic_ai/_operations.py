@@ -52,7 +52,7 @@ from holdfast.agents.pydantic_ai._answers import Request, as_whole, complete_ans
 from holdfast.agents.pydantic_ai._error_hooks import ToolCall, with_error_hooks
 from holdfast.agents.pydantic_ai._failures import MODEL_ERRORS, TOOL_ERRORS, prepared_failure, unsendable_result
 from holdfast.agents.pydantic_ai._history import messages_json
-from holdfast.agents.pydantic_ai._internals import function_of_tool, split_tool_result, with_tool_value
+from holdfast.agents.pydantic_ai._internals import split_tool_result, with_tool_value
 from holdfast.agents.pydantic_ai._mcp import RunToolsets
 from holdfast.agents.pydantic_ai._validation import Validator
 
@@ -209,10 +209,7 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         if isinstance(identity, ToolsetCallToolId):
             part = TOOL_CALL.get().part
             self._backend.toolsets.note_tool(identity.toolset_id, part.tool_name)
-            arguments, function = part.args_as_dict(), function_of_tool(getattr(params, "tool", None))
-            return await steps.tool(
-                part.tool_name, part.tool_call_id, arguments, call, raises=TOOL_ERRORS, function=function
-            )
+            return await steps.tool(part.tool_name, part.tool_call_id, part.args_as_dict(), call, raises=TOOL_ERRORS)
         if self._operation.config_role != "model":
             call_id = _run_context(params).tool_call_id or ""
             return await steps.other(self._name(), call, raises=TOOL_ERRORS, identity=call_id)

@@ -17,7 +17,6 @@ from pydantic_ai.durable_exec import JSON_CODEC
 from pydantic_ai.output import ToolOutput
 
 from holdfast import InvalidValue
-from holdfast.adapters import watch_closure
 from holdfast.agents._recording.values import declaring, decode, encode
 from holdfast.agents._steps import record
 from holdfast.agents._turns.unanswered import note_call
@@ -48,7 +47,7 @@ class StepOutput:
             option=option,
             ctx=ctx,
             output=given,
-            call=partial(self._watched, self._original.call, arguments),
+            call=partial(self._original.call, arguments),
         )
         if noted is not None:
             noted.finish()
@@ -61,12 +60,8 @@ class StepOutput:
             option=self.name,
             ctx=ctx,
             output=output,
-            call=partial(self._watched, self._original.validate, output),
+            call=partial(self._original.validate, output),
         )
-
-    async def _watched(self, call: Callable[..., Awaitable[Any]], given: Any, ctx: RunContext[Any]) -> Any:
-        with watch_closure(self._original.function):
-            return await call(given, ctx)
 
 
 def output_tool_names(output_type: Any) -> Iterator[str]:

@@ -133,18 +133,6 @@ def test_a_default_is_protected_like_an_argument(house: Warehouse, binding: str)
     assert house.run(body) == [(0, "work"), (0, 250), (20, 250)]
 
 
-def test_a_doubt_holds_a_retry_once_and_for_a_minute(house: Warehouse, caplog: pytest.LogCaptureFixture) -> None:
-    async def body(ctx: Context) -> None:
-        async def load(amounts: list[int] = [250] * 600_000) -> None:
-            await house.load(amounts, 1)
-
-        await asyncio.gather(ctx.run(load), ctx.run(house.is_loaded.wait))
-
-    house.failures = 2
-    assert [second for second, _ in house.run(body, seconds=100)] == [0, 61, 62]
-    assert caplog.text.count("'amounts' may have changed") == 1
-
-
 def test_a_default_is_not_used_again_because_of_a_given_up_step(house: Warehouse) -> None:
     async def body(ctx: Context) -> None:
         async def load(amounts: list[int] = [2500]) -> None:  # noqa: B006
@@ -156,22 +144,6 @@ def test_a_default_is_not_used_again_because_of_a_given_up_step(house: Warehouse
         await loaded
 
     assert house.run(body, seconds=100) == [(0, 250), (0, "work"), (90, 250)]
-
-
-@pytest.mark.parametrize("holder", ["default", "closure", "method"])
-def test_steps_keep_what_they_have_collected_in_a_shared_default(house: Warehouse, holder: str) -> None:
-    async def body(ctx: Context) -> None:
-        results: list[int] = []
-
-        async def load(results: list[int] = results) -> None:
-            await house.load([2500], seconds=5)
-            results.append(2)
-
-        collect = {"default": lambda n, into=results: into.append(n), "closure": lambda n: results.append(n)}
-        await asyncio.gather(ctx.run(load), ctx.run(collect.get(holder, results.append), 1), ctx.run(house.work, 20))
-        house.ledger[:] = results
-
-    assert house.run(body) == [1, 2]
 
 
 def test_a_large_default_does_not_keep_an_argument_from_being_compared(house: Warehouse) -> None:

@@ -3,10 +3,10 @@
 import asyncio
 import logging
 import threading
-import zlib
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any
 
@@ -37,7 +37,7 @@ def fail_once() -> None:
 
 
 @pytest.mark.parametrize("kind", [list, dict, set])
-def test_an_entry_that_only_the_failed_step_has_added_is_not_added_twice(house, caplog, kind) -> None:
+def test_an_entry_that_only_the_failed_step_has_added_is_not_added_twice(house, kind) -> None:
     async def body(ctx: Context) -> None:
         lines: Any = kind()
 
@@ -52,65 +52,23 @@ def test_an_entry_that_only_the_failed_step_has_added_is_not_added_twice(house, 
         await asyncio.gather(ctx.run(send), ctx.run(mail))
 
     assert house.run(body) == [(0, 0), (20, 0)]
-    assert "may have changed" not in caplog.text
 
 
-@pytest.mark.parametrize("first", [[], ["header"]])
-@pytest.mark.parametrize("adds_first", [False, True])
-def test_each_step_of_a_fan_out_keeps_what_it_has_collected(house, first, adds_first) -> None:
-    async def body(ctx: Context) -> None:
-        results = first.copy()
-
-        async def fetch(name: str, seconds: int) -> None:
-            results.extend([name] * adds_first)
-            await asyncio.sleep(seconds)
-            if name == "b":
-                fail_once()
-            results.extend([name] * (not adds_first))
-
-        await asyncio.gather(*(ctx.run(fetch, *each) for each in [("a", 1), ("b", 2), ("c", 20)]))
-        house.ledger += sorted(results)
-
-    assert (house.run(body), house.starts) == (["a", "b", *["b"] * adds_first, "c", *first], 1)
-
-
-@pytest.mark.parametrize("failing", [0, 2], ids=["before the others collect", "afterwards"])
-@pytest.mark.parametrize("way", ["counter", "status"])
-def test_an_overwritten_value_loses_nothing_that_others_have_collected(house, caplog, way, failing) -> None:
-    async def body(ctx: Context) -> None:
-        results, counts = dict[int, str](), {"calls": 0}
-
-        async def fetch(number: int) -> None:
-            if way == "counter":
-                counts["calls"] += 1
-            else:
-                results[number] = "started"
-            await asyncio.sleep(number * 5)
-            if number == failing:
-                fail_once()
-            results[number] = "done"
-
-        await asyncio.gather(*(ctx.run(fetch, number) for number in range(4)))
-        house.ledger += sorted(results.items())
-
-    assert house.run(body) == [(number, "done") for number in range(4)]
-    assert "may have changed" in caplog.text
-
-
-@pytest.mark.parametrize("seconds", [0, 0.2], ids=["before the failure", "during the back-off"])
+@pytest.mark.parametrize("seconds", [0, 0.2, 20], ids=["before the failure", "during the back-off", "when it is due"])
 @pytest.mark.parametrize("collects", [False, True])
-def test_a_replay_warns_if_it_loses_what_finished_steps_have_collected(house, caplog, collects, seconds) -> None:
+def test_a_replay_warns_if_it_loses_what_other_steps_have_collected(house, caplog, collects, seconds) -> None:
     async def body(ctx: Context) -> None:
-        results = list[str]()
+        results, rows = list[str](), ["sent"]
 
         async def collect() -> None:
             await asyncio.sleep(seconds)
             results.extend(["collected"] * collects)
 
         async def send() -> None:
-            results.append("sent")
+            row = rows.pop()
             await asyncio.sleep(0.1)
             fail_once()
+            results.append(row)
 
         await asyncio.gather(ctx.run(collect), ctx.run(send))
         house.ledger += results
@@ -136,84 +94,24 @@ def test_a_filled_cache_does_not_let_a_retry_run_on_overwritten_data(house) -> N
     assert house.run(body) == [(0, 2), (20, 2)]
 
 
-def test_a_neighbours_entry_stays_although_that_step_is_still_running(house) -> None:
+def test_a_retry_does_not_skip_what_it_has_marked_beside_the_marks_of_others(house) -> None:
     async def body(ctx: Context) -> None:
-        rows = ["header"]
+        seen = set[str]()
 
-        async def collect() -> None:
-            rows.append("a")
-            await asyncio.sleep(20)
-
-        async def send() -> None:
-            await asyncio.sleep(1, len(rows))
-            fail_once()
-
-        await asyncio.gather(ctx.run(collect), ctx.run(send))
-        house.ledger += rows
-
-    assert house.run(body) == ["header", "a"]
-
-
-@pytest.mark.parametrize("seconds", [0, 20], ids=["before the retry is due", "while it waits"])
-def test_a_doubt_loses_nothing_that_a_neighbour_collects(house, seconds) -> None:
-    async def body(ctx: Context) -> None:
-        results, packer = list[str](), zlib.compressobj()
-
-        async def send() -> None:
-            fail_once()
-            results.append("sent" if packer else "")
-
-        async def collect() -> None:
-            await asyncio.sleep(seconds)
-            results.append("collected")
-            await asyncio.sleep(5)
-
-        await asyncio.gather(ctx.run(send), ctx.run(send), ctx.run(collect))
-        house.ledger += results
-
-    assert house.run(body) == ["collected", "sent", "sent"]
-
-
-def test_an_entry_stays_with_a_warning_if_a_neighbour_waits_for_the_retry(house, caplog) -> None:
-    async def body(ctx: Context) -> None:
-        lines = ["tea"]
-
-        async def send() -> None:
-            lines.append("fee")
-            house.note(lines.copy())
-            fail_once()
-            house.is_loaded.set()
-
-        async def mail() -> int:
-            await house.is_loaded.wait()
-            return len(lines)
-
-        await asyncio.gather(ctx.run(send), ctx.run(mail))
-
-    assert house.run(body, seconds=100) == [(0, ["tea", "fee"]), (61, ["tea", "fee", "fee"])]
-    assert "may have changed" in caplog.text
-
-
-def test_a_retry_finds_what_its_failed_execution_has_marked_as_sent(house, caplog) -> None:
-    async def body(ctx: Context) -> None:
-        sent = list[str]()
-
-        async def mail(names: str, seconds: int) -> None:
-            for name in names:
-                if name not in sent:
-                    house.ledger.append(name)
-                    sent.append(name)
-                if name == "b":
+        async def fetch(page: str, seconds: int) -> None:
+            if page not in seen:
+                seen.add(page)
+                if page == "b":
                     fail_once()
-                await asyncio.sleep(seconds)
+                house.note(page)
+            await asyncio.sleep(seconds)
 
-        await asyncio.gather(ctx.run(mail, "abc", 1), ctx.run(mail, "xy", 20))
+        await asyncio.gather(ctx.run(fetch, "a", 100), ctx.run(fetch, "b", 0))
 
-    assert sorted(house.run(body)) == [*"abcxy"]
-    assert "may have changed" in caplog.text
+    assert house.run(body, seconds=200) == [(0, "a"), (100, "b")]
 
 
-def test_parallel_steps_may_share_a_client_a_lock_and_a_logger(house, caplog) -> None:
+def test_parallel_steps_may_share_a_client_a_lock_and_a_logger(house) -> None:
     async def body(ctx: Context) -> None:
         client = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(200)), trust_env=False)
         lock, log, found = asyncio.Lock(), logging.getLogger("shop"), asyncio.Queue[int]()
@@ -231,7 +129,6 @@ def test_parallel_steps_may_share_a_client_a_lock_and_a_logger(house, caplog) ->
         await asyncio.gather(ctx.run(fetch), ctx.run(fetch), ctx.run(consume))
 
     assert house.run(body) == [(1, [200, 200])]
-    assert "may have changed" not in caplog.text
 
 
 # ---------------------------------------------------------------- leftover tasks, on virtual time
@@ -280,7 +177,20 @@ def test_a_leftover_task_delays_no_retry_whose_data_outlives_the_handler(house) 
     assert house.run(body)[-1] == (1, "sent")
 
 
-def test_steps_that_fail_together_share_one_search_for_tasks_and_later_ones_are_in_doubt(house, monkeypatch) -> None:
+@pytest.mark.parametrize(("seconds", "retry"), [(9.5, 10), (1000, 301)], ids=["ends", "hangs"])
+def test_a_retry_with_unchanged_data_waits_only_for_its_leftover_task(house, seconds, retry) -> None:
+    async def send(amounts: list[int]) -> None:
+        await asyncio.gather(asyncio.sleep(seconds * house.failures), house.load(amounts, 1))
+
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(send, [250]), ctx.run(house.is_loaded.wait))
+
+    assert (house.run(body, seconds=400), house.starts) == ([(0, 250), (retry, 250)], 1)
+
+
+def test_steps_that_fail_together_share_one_search_for_tasks_and_later_ones_wait_for_the_next(
+    house, monkeypatch
+) -> None:
     monkeypatch.setattr(leftover_work, "SEARCHED_TASKS_MAX", 1)
 
     async def send(seconds: list[int]) -> None:
@@ -292,7 +202,7 @@ def test_steps_that_fail_together_share_one_search_for_tasks_and_later_ones_are_
     async def body(ctx: Context) -> None:
         await asyncio.gather(*(ctx.run(send, [n]) for n in (0, 0, 0, 5)), ctx.run(asyncio.sleep, 20))
 
-    assert house.run(body) == [(1, 0), (1, 0), (1, 0), (20, 5)]
+    assert house.run(body) == [(1, 0), (1, 0), (1, 0), (7, 5)]
 
 
 def test_a_neighbours_references_to_shared_data_are_no_leftover_work(house, monkeypatch) -> None:
@@ -310,6 +220,35 @@ def test_a_neighbours_references_to_shared_data_are_no_leftover_work(house, monk
 
 
 # ---------------------------------------------------------------- threads
+
+
+@pytest.mark.parametrize("holder", ["part of an argument", "shared argument"])
+def test_a_retry_waits_while_a_thread_that_its_step_has_started_is_alive(house, holder) -> None:
+    may_drain, threads = threading.Event(), SimpleQueue[threading.Thread]()
+
+    def drain(rows: list[int]) -> None:
+        may_drain.wait(WAIT_SECONDS)
+        rows.clear()
+
+    async def finish(_: object = None, seconds: int = 100) -> None:
+        await asyncio.sleep(seconds)
+        may_drain.set()
+        if not threads.empty():
+            threads.get().join()
+
+    async def send(job: dict[str, list[int]]) -> None:
+        if step_attempt() == 1:
+            threads.put(thread := threading.Thread(target=drain, args=[job["rows"]], daemon=True))
+            thread.start()
+            raise ConnectionError
+        await finish(seconds=0)
+        house.note(len(job["rows"]))
+
+    async def body(ctx: Context) -> None:
+        job = {"rows": [1, 2]}
+        await asyncio.gather(ctx.run(send, job), ctx.run(finish, job if holder == "shared argument" else None))
+
+    assert house.run(body, seconds=200) == [(100, 2)]
 
 
 @pytest.fixture
@@ -375,36 +314,6 @@ async def test_a_leftover_thread_does_not_change_the_data_of_a_retry(is_due, way
         assert await call(body) == 2
 
 
-@pytest.mark.parametrize("is_first", [True, False])
-async def test_an_entry_that_a_thread_adds_during_another_steps_turn_is_kept(is_due, is_first) -> None:
-    is_in_turn, has_added = threading.Event(), threading.Event()
-
-    async def body(ctx: Context) -> list[str]:
-        results: list[str] = []
-
-        def collect() -> None:
-            is_in_turn.wait(WAIT_SECONDS)
-            results.append("a")
-            has_added.set()
-            is_due.wait(WAIT_SECONDS)
-            results.append("c")
-
-        async def send() -> int:
-            await asyncio.sleep(0.01)
-            is_in_turn.set()
-            has_added.wait(WAIT_SECONDS)
-            fail_once()
-            return len(results)
-
-        async def other() -> None:
-            results.append("b")
-
-        await asyncio.gather(*map(ctx.run, [collect, send, other] if is_first else [send, other, collect]))
-        return results
-
-    assert sorted(await call(body)) == ["a", "b", "c"]
-
-
 async def test_a_def_step_does_not_add_to_a_shared_order_twice(is_due) -> None:
     async def body(ctx: Context) -> list[str]:
         order = {"lines": ["tea"]}
@@ -417,32 +326,3 @@ async def test_a_def_step_does_not_add_to_a_shared_order_twice(is_due) -> None:
         return (await asyncio.gather(ctx.run(send), ctx.run(lambda: is_due.wait(WAIT_SECONDS) and len(order))))[0]
 
     assert await call(body) == ["tea", "fee"]
-
-
-@pytest.mark.parametrize("evidence", ["began empty", "grew before a success", "grew after the failure"])
-async def test_def_steps_keep_what_they_have_collected(is_due, evidence) -> None:
-    has_added = threading.Event()
-
-    async def body(ctx: Context) -> list[str]:
-        results = [] if evidence == "began empty" else ["header"]
-
-        def collect() -> None:
-            results.append("a")
-            if evidence != "grew before a success":
-                has_added.set()
-                is_due.wait(WAIT_SECONDS)
-            if evidence == "grew after the failure":
-                results.append("a")
-
-        def send() -> None:
-            has_added.wait(WAIT_SECONDS)
-            fail_once()
-            results.append("b")
-
-        collected, *others = ctx.run(collect), ctx.run(send), ctx.run(is_due.wait, WAIT_SECONDS)
-        await collected
-        has_added.set()
-        await asyncio.gather(*others)
-        return results
-
-    assert {"a", "b"} <= set(await call(body))

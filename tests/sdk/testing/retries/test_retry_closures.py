@@ -245,7 +245,6 @@ CHANGING: dict[str, Callable[[], Reader]] = {
     "private cursor": lambda: Feed().take,
     "private buffer": lambda: Feed().flush,
     "private iterator": lambda: Feed().read,
-    "cached iterator": lambda: using(Feed(), lambda feed: list(feed.rows)),
     "mark in a set": lambda: using(set(), lambda sent: ("a" in sent, sent.add("a"))),
     "order of keys": lambda: using({"a": 1, "b": 1}, rotate),
     "attribute of a list": lambda: Batch().number,
@@ -312,12 +311,11 @@ def test_a_retry_waits_for_a_replay_if_its_step_has_changed_a_bound_value(house,
 
 
 @pytest.mark.parametrize("kind", cases(READING))
-def test_a_reader_is_retried_beside_a_step_that_waits_for_it(house, caplog, kind) -> None:
+def test_a_reader_is_retried_beside_a_step_that_waits_for_it(house, kind) -> None:
     async def body(ctx: Context) -> None:
         await asyncio.gather(ctx.run(failing_once(house, READING[kind]())), ctx.run(house.is_loaded.wait))
 
     assert ([second for second, _ in house.run(body)], house.starts) == ([0, 1], 1)
-    assert "may have changed" not in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["file", "pop", "nonlocal"])
@@ -336,19 +334,62 @@ UNPROVEN: dict[str, Callable[[], Reader]] = {
     "compressor": lambda: using(
         zlib.compressobj(), lambda packer: packer.compress(b"1") + packer.flush(zlib.Z_SYNC_FLUSH)
     ),
-    "cached list": lambda: using(Feed(), lambda feed: feed.pending.pop()),
+    "huge": lambda: using([0] * 600_000, len),
+    "huge frame": lambda: using(frame(5_000_000), len),
+    "protobuf's map": lambda: using(Struct().fields, len),
+    "registered": lambda: using(REGISTRY["calls"], lambda calls: calls.update(count=calls["count"] + 1)),
+    "private cache": lambda: using(Order(), Order.rate),  # It looks just like the next one.
     "private mark": lambda: using(SimpleNamespace(_sent={}), lambda job: (len(job._sent), job._sent.update(a=1))),
     "state that is not pickled": lambda: using(Tape("i", [1, 2]), Tape.pop),
 }
 
 
-@pytest.mark.parametrize("kind", UNPROVEN)
-def test_a_value_that_is_not_provably_unchanged_prefers_a_replay(house, kind) -> None:
+@pytest.mark.parametrize("kind", cases(UNPROVEN))
+def test_a_retry_waits_for_a_replay_if_a_value_is_not_provably_unchanged(house, kind) -> None:
     async def body(ctx: Context) -> None:
-        await asyncio.gather(ctx.run(failing_once(house, UNPROVEN[kind]())), ctx.run(asyncio.sleep, 20))
+        await asyncio.gather(ctx.run(failing_once(house, UNPROVEN[kind]())), ctx.run(asyncio.sleep, 70))
+
+    (_, first), retry = house.run(body, seconds=100)
+    assert retry == (70, first)
+
+
+CACHED: dict[str, Callable[[], Reader]] = {
+    "number": lambda: using(Order(), lambda order: order.total),
+    "changed number": lambda: using(Order(), lambda order: setattr(order, "total", order.total - 1) or order.total),
+    "changed list": lambda: using(Feed(), lambda feed: feed.pending.pop()),
+    "iterator": lambda: using(Feed(), lambda feed: list(feed.rows)),
+}
+
+
+@pytest.mark.parametrize("kind", CACHED)
+def test_a_retry_computes_a_cached_property_again_without_a_replay(house, kind) -> None:
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(failing_once(house, CACHED[kind]())), ctx.run(house.is_loaded.wait))
 
     (_, first), retry = house.run(body)
-    assert retry == (20, first)
+    assert (retry, house.starts) == ((1, first), 1)
+
+
+@pytest.mark.parametrize("writer", ["handler", "handler after a use", "handler with a large order", "neighbour"])
+def test_a_retry_does_not_clear_a_cached_property_that_other_code_may_have_set(house, writer) -> None:
+    async def body(ctx: Context) -> None:
+        order = Order(lines=[1] * (5_000 if "large" in writer else 1))
+
+        async def discount() -> None:
+            order.total = 0
+            await asyncio.sleep(20)
+            house.note(order.total)
+
+        sent = ctx.run(failing_once(house, lambda: bool(order.total if "use" in writer else order), seconds=5))
+        working = ctx.run(discount) if writer == "neighbour" else ctx.run(asyncio.sleep, 20)
+        await ctx.sleep(1)
+        if writer != "neighbour":
+            order.total = 0
+        await working
+        house.ledger += [(20, order.total)] * (writer != "neighbour")
+        await sent
+
+    assert {total for second, total in house.run(body) if second == 20 and total is not True} == {0}
 
 
 def test_what_the_handler_adds_to_a_value_is_not_provably_unchanged(house) -> None:
@@ -378,19 +419,19 @@ def test_a_function_inside_an_argument_is_read_too(house) -> None:
     assert house.run(body, seconds=100) == [(0, b"1900"), (70, b"1900")]
 
 
-@pytest.mark.parametrize(("kind", "seconds"), [("file", 70), ("lines", 20)])
-def test_a_parallel_step_that_holds_the_same_object_does_not_hide_a_change(house, kind, seconds) -> None:
+@pytest.mark.parametrize("kind", ["file", "lines"])
+def test_a_parallel_step_that_holds_the_same_object_does_not_hide_a_change(house, kind) -> None:
     async def body(ctx: Context) -> None:
         order = Order(file=io.BytesIO(b"1900"))
         send = failing_once(house, lambda: order.file.read() if kind == "file" else order.take())
 
         async def mail() -> str:
-            return await asyncio.sleep(seconds, order.status)
+            return await asyncio.sleep(70, order.status)
 
         await asyncio.gather(ctx.run(send), ctx.run(mail))
 
     (_, first), retry = house.run(body, seconds=100)
-    assert retry == (seconds, first)
+    assert retry == (70, first)
 
 
 @pytest.mark.parametrize("change", ["status", "tracking", "lines"])
@@ -407,22 +448,6 @@ def test_a_saga_goes_on_in_time_when_another_branch_changes_its_order(house, cha
             await asyncio.gather(ctx.run(failing_once(house, lambda: int(bool(order)), seconds=5)), pay())
 
     assert (house.run(body), house.starts) == ([(0, 1), (6, 1)], 1)
-
-
-def test_parallel_steps_may_fill_what_they_share(house) -> None:
-    async def body(ctx: Context) -> None:
-        order, found, log = Order(), dict[str, int](), io.StringIO()
-
-        async def track() -> None:
-            await asyncio.sleep(1)
-            order.tracking, found["parcel"] = "X1", log.write("tracked")
-            order.lines.append(3)
-            await house.is_loaded.wait()
-
-        send = failing_once(house, lambda: (order.tracking, len(found), log.tell()), seconds=5)
-        await asyncio.gather(ctx.run(send), ctx.run(track))
-
-    assert house.run(body) == [(0, (None, 0, 0)), (6, ("X1", 1, 7))]
 
 
 def test_a_large_table_is_read_once_for_a_loop_beside_a_poller(house) -> None:
@@ -444,17 +469,6 @@ def test_a_file_in_a_large_value_is_watched_for_each_step(house) -> None:
     assert house.run(body, seconds=100) == [(0, b"1900"), (70, b"1900")]
 
 
-def test_the_handlers_change_of_a_large_value_does_not_block_a_retry_for_ever(house) -> None:
-    async def body(ctx: Context) -> None:
-        rows = [0] * 5_000
-        steps = ctx.run(failing_once(house, lambda: rows[0], seconds=5)), ctx.run(house.is_loaded.wait)
-        await ctx.sleep(1)
-        rows.pop()
-        await asyncio.gather(*steps)
-
-    assert house.run(body, seconds=100) == [(0, 0), (66, 0)]
-
-
 def test_the_closure_of_a_step_that_began_alone_is_protected_during_a_cleanup(house) -> None:
     async def body(ctx: Context) -> None:
         sent = ctx.run(failing_once(house, CHANGING["file"](), seconds=5))
@@ -464,30 +478,6 @@ def test_the_closure_of_a_step_that_began_alone_is_protected_during_a_cleanup(ho
             await asyncio.gather(sent, ctx.run(asyncio.sleep, 20))
 
     assert [content for _, content in house.run(body, cancel_at=2)] == [b"1900"] * 2
-
-
-@pytest.mark.parametrize(
-    "kind",
-    cases(
-        ["huge", "huge frame", "compressor", "protobuf's map", "registered", "memo", "private cache", "cached property"]
-    ),
-)
-def test_a_doubt_does_not_block_a_retry_for_ever(house, caplog, kind) -> None:
-    async def body(ctx: Context) -> None:
-        read = {
-            "huge": lambda: using([0] * 600_000, len),
-            "huge frame": lambda: using(frame(5_000_000), len),
-            "compressor": lambda: using(zlib.compressobj(), bool),
-            "protobuf's map": lambda: using(Struct().fields, len),
-            "registered": lambda: using(REGISTRY["calls"], lambda calls: calls.update(count=calls["count"] + 1)),
-            "memo": lambda: using({}, lambda memo: memo.setdefault("rate", 1)),
-            "private cache": lambda: using(Order(), Order.rate),
-            "cached property": lambda: using(Order(), lambda order: order.total),
-        }[kind]()
-        await asyncio.gather(ctx.run(failing_once(house, read)), ctx.run(house.is_loaded.wait))
-
-    assert [second for second, _ in house.run(body, seconds=100)] == [0, 61]
-    assert "'value' may have changed" in caplog.text
 
 
 async def test_a_def_handler_uploads_the_whole_file_again() -> None:

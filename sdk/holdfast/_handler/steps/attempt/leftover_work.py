@@ -1,7 +1,8 @@
 """Finds out whether a failed execution has left work behind, which may change the step's data during its retry.
 
-A task shows by its context whose it is. A thread that the application has started does not, but it must refer to the
-data. So the references are counted, as in `snapshot`, to the parts that no other step holds.
+A task shows by its context whose it is. A thread that the application has started does not, so each thread counts
+that the process has gained since the step began. One from a pool may be older, but it must refer to the data. So the
+references are counted too, as in `snapshot`, to the parts that no other step holds.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from holdfast_proto.system.asyncio_internals import context_of
 
 SEARCHED_TASKS_MAX = 1_000_000
 """Limit on all searches of one attempt, about half a second. A wide fan-out may have a search for each of its steps."""
+_TRACKED_THREADS = ("holdfast", "asyncio_")
+"""The prefixes of the names of those that `abandoned_threads` knows of, or that run no code of steps."""
 
 
 class LeftoverWork:
@@ -30,6 +33,10 @@ class LeftoverWork:
     def note_failure(self, step: Step) -> None:
         self._unsearched.add(step.completion_id)
 
+    def allow_search(self) -> None:
+        """Allow one more search, even beyond `SEARCHED_TASKS_MAX`."""
+        self._tasks_left = max(self._tasks_left, 1)
+
     def may_change_data_of(self, step: Step, is_renewable: Callable[[object], bool]) -> bool:
         """``is_renewable`` says whether a replay would protect a value. Call this after the step's error is freed."""
         if (watched := step.watched) is None:
@@ -39,6 +46,8 @@ class LeftoverWork:
             return any(map(is_renewable, watched.values))
         if abandoned.has_any(invocation_id, steps):  # The retry has already waited for that thread in vain.
             return False
+        if any(not each.name.startswith(_TRACKED_THREADS) for each in {*threading.enumerate()} - watched.threads):
+            return any(map(is_renewable, watched.values))
         return _has_foreign_threads() and any(map(is_renewable, watched.with_new_referrers()))
 
     def _may_have_tasks(self, step: Step) -> bool:

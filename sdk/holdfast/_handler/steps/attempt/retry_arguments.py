@@ -1,20 +1,15 @@
 """Decides how a retry gets its arguments as the handler passed them: in place, or by a replay that builds them anew.
 
-::
+A retry runs in place only if all that its step holds is provably unchanged::
 
-    the failed step                                              its retry, while other steps run    otherwise
-    holds no mutable data                                        in place                            in place
-    is a reader, and its `Snapshot` still holds                  in place                            in place
-    may have changed an explicit argument                        waits for them, then a replay       a replay
-    has changed a value in a closure or a default                likewise                            a replay
-    holds data that is not provably unchanged                    likewise, for a limited time        a replay
-    holds a container in which other steps have collected        in place; see `additions`           a replay
-    has changed nothing, and has left no work behind             in place                            a replay
-    is an agent's, and has changed a file or a table in `deps`   waits for them, then a replay       a replay
-    is an agent's tool, and has changed its closure              see `tool_closures`
+    the failed step                                     its retry, while other steps run    otherwise
+    holds no mutable data                               in place                            in place
+    is a reader, and its `Snapshot` still holds         in place                            in place
+    holds data that was compared, and is unchanged      in place; see `leftover_work`       a replay
+    holds any other data                                waits for them, then a replay       a replay
 
 A replay must wait for the other steps, which may in turn wait for this one. So unchanged data does without it.
-`watched` says what counts as a change in a closure or a default, which other code may have made.
+An agent's tools, hooks and nodes can reach all that its run holds, which is never compared; see `retry_by_replay`.
 A file is never rewound in place: what was collected from it would stay, and another step may be reading it.
 
 Only a step beside which others run or can begin gets fingerprints. One that is all that its handler waits for pays
@@ -26,8 +21,9 @@ A *reader* is a function whose first success since then has changed nothing.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property, partial
+from functools import partial
 from types import CellType, FunctionType, MethodType
 from typing import Any
 from weakref import ref
@@ -47,21 +43,8 @@ from holdfast._handler.sameness.lasting import LastingValues
 from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._handler.sameness.streams import Stream
-from holdfast._handler.steps.attempt.tool_closures import ToolClosures, changed_in
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.model.watched import (
-    CHANGED,
-    COLLECTED,
-    DOUBTFUL,
-    KEPT,
-    UNCHANGED,
-    UNPROVEN,
-    BoundValue,
-    HandlerTurns,
-    Use,
-    Verdict,
-    Watched,
-)
+from holdfast._handler.steps.model.watched import BoundValue, HandlerTurns, Use, Watched
 from holdfast._values.classes.handles import is_retried_in_place
 
 LARGE_VALUES_KEPT = 2
@@ -82,12 +65,9 @@ class RetryArguments:
         self._is_reader: dict[object, bool] = {}  # by `_identity`
         self._uses: dict[int, ref[Use]] = {}  # by the values' ids. A WeakValueDictionary takes three times as long.
         self._uses_max = _USES_MIN  # At this number, those that have ended are removed.
+        self._threads = frozenset[threading.Thread]()  # Steps share it for as long as the process gains no thread.
         self.handler_turns: HandlerTurns | None = None
         """Set once a step has a bound value."""
-
-    @cached_property
-    def tools(self) -> ToolClosures:
-        return ToolClosures(self._lasting)
 
     # ---------------------------------------------------------------- before a step's first execution
 
@@ -95,6 +75,8 @@ class RetryArguments:
         if len(self._uses) > self._uses_max:
             self._uses = {key: each for key, each in self._uses.items() if each() is not None}
             self._uses_max = 2 * len(self._uses) + _USES_MIN
+        if not self._threads.issuperset(threads := threading.enumerate()):
+            self._threads = frozenset(threads)
         known: dict[int, Fingerprint] = {}
         known_bound: dict[int, BoundValue] = {}
         for step in steps:
@@ -110,7 +92,7 @@ class RetryArguments:
                 else:
                     known_bound[id(value)] = self._read_bound(step, value)
                 bound.append((name, known_bound[id(value)]))
-            step.watch(Watched(explicit, uses, bound, _cells(step.function, bound), []))
+            step.watch(Watched(explicit, uses, bound, _cells(step.function, bound), [], self._threads))
 
     def count_references(self, steps: Iterable[Step]) -> None:
         """Call this last, because fingerprints and snapshots refer to the data."""
@@ -122,7 +104,7 @@ class RetryArguments:
         if (earlier := self._large.get(id(value))) is not None:  # Whoever has changed it since is unknown.
             streams = [Stream(each.value, self._app) for each in earlier[1].streams]
             uses = self._use(step, [value])
-            return BoundValue((value,), earlier[1], streams, uses, has_had_turn=True, has_missed_turn=True)
+            return BoundValue((value,), earlier[1], streams, uses, has_missed_turn=True)
         contents = Contents(value, self._app, self._lasting.near, max(self._bound_members_left, SMALL_MEMBERS_MAX))
         parts = [each.value for each in contents.streams]
         if contents.members <= SMALL_MEMBERS_MAX:
@@ -142,7 +124,7 @@ class RetryArguments:
                 use = Use(value, step.completion_id)
                 self._uses[id(value)] = ref(use)
             elif use.first_step != step.completion_id:
-                use.share()
+                use.is_shared = True
             uses[id(value)] = use
         return uses
 
@@ -178,7 +160,7 @@ class RetryArguments:
 
     def may_need_replay(self, step: Step) -> bool:
         if is_retried_in_place(step.function):
-            return self._verdict_on_agent(step)[0] not in (UNCHANGED, KEPT)
+            return bool(self.name_of_unproven(step))
         arguments = (*step.args, *step.kwargs.values())
         return holds_mutable_data(step.function, arguments, self._app, self._lasting.around_handler)
 
@@ -192,31 +174,25 @@ class RetryArguments:
         """Return whether its data is unchanged, and will stay so. Call this after its error has been freed."""
         return step.snapshot is not None and not step.snapshot.has_new_referrers() and step.snapshot.is_unchanged()
 
-    def verdict(self, step: Step) -> tuple[Verdict, str]:
-        """Return whether the step's data has changed, with the name of the argument or variable that decides this."""
-        if is_retried_in_place(step.function):
-            return self._verdict_on_agent(step)
+    def name_of_unproven(self, step: Step) -> str:
+        """Return the name of an argument or a variable that is not provably unchanged, or "" if there is none."""
         if step.policy.at_most_once:  # It is retried only if its function was not called.
-            return UNCHANGED, ""
+            return ""
+        if is_retried_in_place(step.function):
+            return "" if step.notes is None else step.notes.unwatched_data
         if step.watched is None:
-            return (UNPROVEN, name) if (name := self._unread_data(step)) else (UNCHANGED, "")
+            return self._unread_data(step)
         for argument in step.watched.explicit:
             if may_have_changed(argument, self._app) and not self._lasting.includes(argument.value):
-                return CHANGED, name_of(argument, step.function)
-        found = [(self._verdict_on(value, step), name) for name, value in step.watched.bound]
-        verdict, name = max((each for each in found if each[0] is not UNCHANGED), default=(UNCHANGED, ""))
-        return KEPT if verdict is COLLECTED else verdict, name
+                return name_of(argument, step.function)
+        return next((name for name, value in step.watched.bound if not self._is_unchanged(value)), "")
 
-    def _verdict_on(self, bound: BoundValue, step: Step) -> Verdict:
+    def _is_unchanged(self, bound: BoundValue) -> bool:
         if self._lasting.includes(bound.value):
-            return UNCHANGED
-        worst = UNCHANGED
-        for part, verdict in bound.verdicts(step.completion_id):
-            if verdict > worst and id(part) not in self._lasting.known:
-                worst = DOUBTFUL if verdict is CHANGED and self._lasting.may_hold(part) else verdict
-        if worst is UNCHANGED and not all(map(self._lasting.may_hold, bound.contents.unknown())):
-            return UNPROVEN
-        return worst
+            return True
+        if any(id(part) not in self._lasting.known for part in bound.changed_parts()):
+            return False
+        return all(map(self._lasting.may_hold, bound.contents.unknown()))
 
     def name_of_data(self, step: Step) -> str:
         """Return the name of the first argument or variable with mutable data in a step that is watched."""
@@ -234,9 +210,8 @@ class RetryArguments:
     def name_of_collected(self, step: Step) -> str:
         """Return the name of a variable whose entries from other steps a replay may lose, or else ""."""
         for name, value in () if step.watched is None else step.watched.bound:
-            for additions in value.followed():
-                if additions.has_grown_by_others(step.completion_id) and self.is_renewable(additions.part):
-                    return name
+            if any(use.may_hold_results and self.is_renewable(use.reference[0]) for use in value.uses.values()):
+                return name
         return ""
 
     def _unread_data(self, step: Step) -> str:
@@ -248,21 +223,6 @@ class RetryArguments:
             if holds_mutable_data(None, [value], self._app) and not self._lasting.includes(value):
                 return name
         return ""
-
-    def _verdict_on_agent(self, step: Step) -> tuple[Verdict, str]:
-        doubts: list[object] = []
-        doubted = "closure"
-        for name, contents in (step.notes.uncopied or {}).items() if step.notes is not None else ():
-            if any(each.is_used_up and not self._lasting.includes(each.value) for each in contents.streams):
-                return CHANGED, name
-            if found := [each for each in changed_in(contents) if not self._lasting.may_hold(each)]:
-                if any(
-                    each.change and not (each.is_of_client or self._lasting.may_hold(each.value))
-                    for each in contents.parts
-                ):
-                    return CHANGED, name
-                doubts, doubted = doubts + found, name
-        return self.tools.verdict(step, doubts), doubted
 
 
 def _cells(function: Any, bound: list[tuple[str, BoundValue]]) -> Sequence[tuple[CellType, BoundValue]]:

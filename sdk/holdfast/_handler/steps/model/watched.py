@@ -1,82 +1,46 @@
-"""What is known about a step's data as the handler passed it, and what a change in a *bound value* means for a retry.
+"""What is known about a step's data as the handler passed it.
 
-Bound values are those in closures and defaults. A retry runs in place at once only if they are provably UNCHANGED, or
-if a replay would lose what other steps have collected. Otherwise it waits for the replay. Other steps may be waiting
-for the retry, so that wait has a limit unless the failed step must have made the change::
-
-    change                               only this step holds the part    a parallel step holds it too
-    a file or an iterator was used up    CHANGED                          CHANGED
-    OVERWRITTEN                          CHANGED                          DOUBTFUL
-    APPENDED, or a file was written      CHANGED                          KEPT, or UNPROVEN if no other step has added
-    FILLED                               UNPROVEN                         likewise
-    none, but not all can be read        UNPROVEN                         UNPROVEN
-
-A shared container to which other steps have added is COLLECTED, whatever else has happened to it.
-
-A replay repeats the handler's own changes, so those don't count: `HandlerTurns` compares the values whenever the
-handler runs. A change that may be the handler's is at most DOUBTFUL.
+*Bound values* are those in closures and defaults. A replay repeats the handler's own changes to them, so those don't
+count: `HandlerTurns` compares the values whenever the handler runs. Any other change may be the failed step's.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from enum import IntEnum, auto
-from itertools import islice
 from sys import getrefcount
+from threading import Thread
 from types import CellType
 from typing import Any, NamedTuple
 from weakref import ref
 
-from holdfast._handler.sameness.contents import Change, Contents
+from holdfast._handler.sameness.contents import Contents
 from holdfast._handler.sameness.fingerprint import Argument
 from holdfast._handler.sameness.streams import Stream
-from holdfast._handler.steps.model.additions import CONTAINERS, FOLLOWED_MAX, Additions
 
 OBSERVED_MEMBERS_MAX = 2_048
 """Most members that are compared around each turn of a handler, in about 0.3 ms. A fan-out has a turn for each step."""
 _MEMBERS_PER_VALUE = 32
-
-
-class Verdict(IntEnum):
-    """Of the verdicts on a step's parts, the highest counts."""
-
-    UNCHANGED = auto()
-    UNPROVEN = auto()
-    """Nothing shows that the retry would get wrong data. It waits for a replay, but only for a limited time."""
-    KEPT = auto()
-    """A replay may lose what other steps have collected. So the retry runs at once, with a warning."""
-    DOUBTFUL = auto()
-    """Data is gone, perhaps through another step or the handler. The retry waits for a limited time."""
-    COLLECTED = auto()
-    """Like KEPT, but the entries of other steps were seen in a container. Losing those is worse than a doubt."""
-    CHANGED = auto()
-
-    @property
-    def is_doubt(self) -> bool:
-        return self in (UNPROVEN, DOUBTFUL)
-
-
-UNCHANGED, UNPROVEN, KEPT, DOUBTFUL, COLLECTED, CHANGED = Verdict
+_CONTAINERS = frozenset((list, dict, set, deque, defaultdict))
+"""The length of a subclass may be computed by the application's code."""
 
 
 class Use:
     """Exists for as long as unfinished steps hold a value."""
 
-    __slots__ = ("__weakref__", "additions", "first_length", "first_step", "is_shared", "reference")
+    __slots__ = ("__weakref__", "first_length", "first_step", "is_shared", "reference")
 
     def __init__(self, value: Any, first_step: int) -> None:
         self.reference = (value,)  # This keeps the value's id from being used again.
         self.first_step = first_step  # a completion id
-        self.first_length = len(value) if type(value) in CONTAINERS else None
+        self.first_length = len(value) if type(value) in _CONTAINERS else None
         self.is_shared = False  # Several steps have held it at the same time.
-        self.additions: Additions | None = None  # of a container that is shared
 
-    def share(self) -> None:
-        if not self.is_shared:
-            self.is_shared = True
-            if self.first_length is not None:
-                self.additions = Additions(self.reference[0], self.first_length)
+    @property
+    def may_hold_results(self) -> bool:
+        """Whether it is a container that several steps have held, and that has grown."""
+        return self.is_shared and self.first_length is not None and len(self.reference[0]) > self.first_length
 
 
 @dataclass(eq=False)
@@ -88,9 +52,7 @@ class BoundValue:
     streams: Sequence[Stream]
     uses: Mapping[int, Use]  # by the ids of the value, of its streams, and of its parts unless it is large
     is_shared: bool = False  # Several steps have begun with it.
-    _followed: list[Additions] | None = None  # once it `is_shared`, after which it does not change
-    has_had_turn: bool = False  # The handler has run since it was read.
-    has_missed_turn: bool = False  # It was not compared around such a turn.
+    has_missed_turn: bool = False  # The handler has run since it was read, and it was not compared around that turn.
 
     @property
     def value(self) -> object:
@@ -100,41 +62,21 @@ class BoundValue:
         if not self.is_shared:
             self.is_shared = True
             for use in self.uses.values():
-                use.share()
-            self._followed = self.followed()
+                use.is_shared = True
 
-    def followed(self) -> list[Additions]:
-        """Return those of the outermost containers that several steps hold."""
-        if self._followed is not None:
-            return self._followed
-        return [use.additions for use in islice(self.uses.values(), FOLLOWED_MAX) if use.additions is not None]
-
-    def verdicts(self, failed: int) -> Iterator[tuple[object, Verdict]]:
-        """Yield the parts and streams that may have changed, each with its verdict for the step with this id."""
-        for stream in self.streams:
-            if stream.is_used_up:
-                yield stream.value, CHANGED
-            elif stream.has_moved:
-                yield stream.value, self._verdict(failed, stream.value, Change.APPENDED, not self.has_had_turn)
-            elif stream.hides_use:
-                yield stream.value, UNPROVEN
+    def changed_parts(self) -> Iterator[object]:
+        """Yield the parts and streams that may have changed. Clear cached properties that only its step has used."""
+        yield from (each.value for each in self.streams if each.has_moved or each.hides_use)
         self.contents.compare(with_opaque=True)
         for part in self.contents.parts:
-            if part.change is not None:
-                may_be_handlers = self.has_had_turn if part.is_opaque else self.has_missed_turn
-                is_certain = not (may_be_handlers or part.is_of_client)
-                yield part.value, self._verdict(failed, part.value, part.change, is_certain)
+            if part.is_changed or (part.cached and not self._is_private(part.value)):
+                yield part.value
+            elif part.cached:
+                part.clear_cached()
 
-    def _verdict(self, failed: int, part: object, change: Change, is_certain: bool) -> Verdict:
+    def _is_private(self, part: object) -> bool:
         use = self.uses.get(id(part))
-        if not (use or self.uses[id(self.value)]).is_shared:
-            return UNPROVEN if change is Change.FILLED else CHANGED if is_certain else DOUBTFUL
-        additions = None if use is None else use.additions
-        if additions is not None and additions.has_grown_by_others(failed):
-            return COLLECTED
-        if change is Change.OVERWRITTEN:
-            return DOUBTFUL
-        return KEPT if additions is None or additions.has_others_than(failed) else UNPROVEN
+        return use is not None and not use.is_shared and not self.has_missed_turn
 
 
 class HandlerTurns:
@@ -156,7 +98,6 @@ class HandlerTurns:
         for reference in references:
             if (value := reference()) is None:
                 continue
-            value.has_had_turn = True
             if (members := value.contents.members + _MEMBERS_PER_VALUE) > members_left:
                 value.has_missed_turn = True
                 continue
@@ -179,24 +120,18 @@ class Watched(NamedTuple):
     bound: Sequence[tuple[str, BoundValue]]  # with the names of their variables or parameters
     cells: Sequence[tuple[CellType, BoundValue]]  # A function that the step defines refers to these, not to the values.
     counts: list[int]  # of the references to its cells and parts; see `leftover_work`
+    threads: frozenset[Thread]  # those of the process before the step began; likewise
 
     @property
     def values(self) -> list[object]:
         return [each.value for each in self.explicit] + [each.value for _, each in self.bound]
-
-    def followed(self) -> list[Additions]:
-        """One that two variables hold may occur twice."""
-        found: list[Additions] = []
-        for _, value in self.bound:
-            found += value.followed()
-        return found
 
     def count_references(self) -> None:
         """Call this just before the step starts."""
         self.counts[:] = self._count()
 
     def _count(self) -> list[int]:
-        if not (uses := self._uses()):
+        if not (uses := self._uses()) and not self.cells:
             return []
         return [getrefcount(use.reference[0]) for use in uses] + [getrefcount(each[0]) for each in self.cells]
 

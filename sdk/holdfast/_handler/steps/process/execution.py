@@ -26,7 +26,6 @@ from typing import Any, Protocol
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.capacity.pool import Pool
 from holdfast._handler.capacity.threads import Job, WorkerThreads, when_all_ended
-from holdfast._handler.steps.model.additions import in_turns
 from holdfast._handler.steps.model.bad_arguments import explain_bad_arguments
 from holdfast._handler.steps.model.interruption import STEP_CHILDREN
 from holdfast._handler.steps.model.resources import (
@@ -302,8 +301,6 @@ class Execution:
             awaitable = self._coroutine = step.function(*step.args, **kwargs)
         except TypeError as error:
             raise explain_bad_arguments(step, kwargs, error)  # noqa: B904 - the cause is set
-        if step.watched is not None and (followed := step.watched.followed()):
-            awaitable = in_turns(awaitable, step.completion_id, followed)
         try:
             value = await awaitable
         except (SystemExit, KeyboardInterrupt) as error:

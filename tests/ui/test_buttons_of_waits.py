@@ -15,6 +15,7 @@ import pytest
 
 from holdfast_proto.features.gathering import BATCH_MARK
 from tests.cluster.real_node import RealNode, start_node
+from tests.durations import short_and_long
 from tests.ui.conftest import confirm, open_dialog, open_page, press, send, wait_for_text
 from tests.waiting import eventually
 
@@ -331,9 +332,16 @@ def show(page: Any, run: Run) -> None:
     page.locator(f".page[data-key$='{run.id}'] h1").wait_for()
 
 
+def is_first_to_offer(kind: str, label: str) -> bool:
+    return kind == next(each for each, (_, actions) in KINDS.items() if label in actions)
+
+
+@short_and_long("presses_all", False, True)
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_button_does_what_it_says(site, page, kind):
+def test_each_button_does_what_it_says(site, page, kind, presses_all):
+    """The short run checks the offer of each kind, but presses a button that several kinds share only for the first."""
     begin, actions = KINDS[kind]
+    pressed = [label for label in actions if presses_all or is_first_to_offer(kind, label)]
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     run = begin(site, uuid4().hex)
     open_page(page, site, f"invocations/{run.id}")
@@ -341,10 +349,10 @@ def test_each_button_does_what_it_says(site, page, kind):
     offered = set(page.locator("main button").evaluate_all(LABELS))
     assert offered - VIEWS.keys() == actions
 
-    for label in sorted(offered & VIEWS.keys()):
+    for label in sorted(offered & VIEWS.keys()) if pressed or kind == "ended batch" else ():
         VIEWS[label](page, run)
     is_used = False
-    for label in sorted(actions, key=lambda label: (label not in LEAVE_IT_WAITING, label)):
+    for label in sorted(pressed, key=lambda label: (label not in LEAVE_IT_WAITING, label)):
         run = begin(site, uuid4().hex) if is_used else run
         show(page, run)
         ACTIONS[label](page, run)

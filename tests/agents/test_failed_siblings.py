@@ -152,6 +152,7 @@ RUNS = [graph, graph_stream, langchain, pydantic_ai, openai_agents, openai_sessi
 
 @pytest.mark.parametrize(("cleans_up", "timeout"), [(False, None), (True, None), (False, 0.7), (True, 0.7)])
 @pytest.mark.parametrize("run", RUNS)
+@pytest.mark.sampled(3)
 async def test_a_failed_run_ends_after_the_siblings_and_keeps_their_successes(client, run, cleans_up, timeout):
     service, shop = Service("orders"), Shop(seconds=0.5 + (timeout or 0))
 

@@ -164,7 +164,7 @@ def balance(node, account):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@short_and_long("seeds", 3, 60)
+@short_and_long("seeds", 2, 60)
 def test_every_transfer_in_a_restored_cut_finishes_exactly_once(seeds):
     held_back = too_new = 0
     for seed in range(seeds):
@@ -192,7 +192,7 @@ def test_every_transfer_in_a_restored_cut_finishes_exactly_once(seeds):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@short_and_long("seeds", 3, 30)
+@short_and_long("seeds", 1, 30)
 def test_logs_of_format_3_are_restored_completely_although_their_reports_name_other_targets_messages(
     seeds, monkeypatch
 ):

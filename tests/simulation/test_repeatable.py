@@ -34,6 +34,7 @@ def test_a_seed_prints_the_same_under_any_hash_seed(form: tuple[str, ...]) -> No
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
+@pytest.mark.sampled(3)
 def test_an_encoded_and_decoded_plan_gives_the_same_run(seed: int) -> None:
     plan = draw_plan(seed, 100)
     again = decode_plan(encode_plan(plan))

@@ -112,6 +112,7 @@ def test_the_directory_of_a_killed_node_opens(name: str, is_upgrade_finished: bo
 
 @pytest.mark.parametrize("is_upgrade_finished", [pytest.param(False, marks=LONG), True], ids=["reversible", "finished"])
 @pytest.mark.parametrize("name", WITH_BACKUP)
+@pytest.mark.sampled(3)
 def test_the_backup_is_restored(name: str, is_upgrade_finished: bool, tmp_path: Path) -> None:
     with opened(name, tmp_path) as (host, contents):
         rebuild(host, "restore", f"file://{tmp_path}/backup", partitions=PARTITIONS)

@@ -240,6 +240,7 @@ def proxy(command_of: Any, directory: Path, upstream: int) -> Iterator[int]:
         (traefik, "/holdfast/", "/holdfast/ui/"),
     ],
 )
+@pytest.mark.sampled(2)
 def test_the_ui_works_behind_a_proxy(
     site: Tenants, page: Any, tmp_path: Path, command_of: Any, entry: str, root: str
 ) -> None:

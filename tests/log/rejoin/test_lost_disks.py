@@ -401,6 +401,7 @@ def test_acknowledgements_from_a_distrusted_node_do_not_commit() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 def test_disks_are_lost_one_after_the_other_under_load(seed: int) -> None:
     cluster = Cluster(seed=seed, options=with_options(tail_entries_max=20))
     acknowledged: list[bytes] = []

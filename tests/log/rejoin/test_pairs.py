@@ -235,6 +235,7 @@ def test_one_of_two_voters_may_lose_its_disk_while_a_third_joins_or_leaves(
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 def test_successive_disk_losses_while_the_group_alternates_between_two_and_three_voters(seed: int) -> None:
     cluster = Cluster(seed=seed)
     rng, all_nodes, acknowledged = cluster.rng, frozenset(cluster.names), list[bytes]()

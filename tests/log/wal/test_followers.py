@@ -86,6 +86,7 @@ def remove_and_rewrite(wal: Wal) -> None:
 
 @pytest.mark.parametrize("seed", range(150))
 @pytest.mark.slow
+@pytest.mark.sampled(3)
 def test_recovery_matches_the_model_after_random_replacements_trims_and_snapshots(seed: int) -> None:
     rng = random.Random(seed)
     disk, model, term, other = SimulatedDisk(), Model(), 1, 0

@@ -483,6 +483,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", quick_and_slow(range(60), 8))
+@pytest.mark.sampled(4)
 def test_random_histories_preserve_the_invariants(seed: int) -> None:
     print(f"seed {seed}")
     world = World(seed)

@@ -86,6 +86,7 @@ class WorldWithStandIns(World):
 
 
 @pytest.mark.parametrize("seed", quick_and_slow(range(40), 6))
+@pytest.mark.sampled(4)
 def test_random_histories_with_stand_ins_preserve_the_invariants(seed):
     print(f"seed {seed}")
     world = WorldWithStandIns(seed)

@@ -18,6 +18,8 @@ from tests.programs.crashes.programs import PROGRAMS
 
 STRIDE = 23
 """It shares no factor with the number of crashes at one boundary, so a sample has all kinds of them."""
+SHORT_STRIDE = 47
+"""Likewise, for CI."""
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +39,7 @@ def test_an_undisturbed_program_has_its_effects_and_repeats_its_boundaries(name)
 
 
 @pytest.mark.slow
-@short_and_long("stride", STRIDE, 1)
+@short_and_long("stride", SHORT_STRIDE, 1)
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.sampled(2)
 def test_no_crash_leaves_a_program_half_done(name, stride):
@@ -60,7 +62,7 @@ def test_no_crash_leaves_a_saga_half_done_that_suspends_at_each_wait(name):
 
 
 @pytest.mark.slow
-@short_and_long("stride", STRIDE, 1)
+@short_and_long("stride", SHORT_STRIDE, 1)
 @pytest.mark.parametrize("name", ["two_steps", "own_cleanup", "callees_without_sagas"])
 def test_no_crash_leaves_a_program_half_done_whose_attempts_are_spilled(name, stride):
     assert list(faults(list(crashes_of(name, spills=True))[::stride])) == []

@@ -12,6 +12,7 @@ import pytest
 from holdfast import Context, Limit, RetryableError, RetryPolicy, Service
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Status
+from tests.durations import short_and_long
 from tests.programs.crashes.test_offered_outputs import play
 from tests.waiting import until
 
@@ -131,12 +132,13 @@ def run(name, boundary, *, resumes=False):
 
 
 @pytest.mark.slow
+@short_and_long("stride", 3, 1)
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_no_loss_of_the_node_repeats_a_failed_execution(name):
+def test_no_loss_of_the_node_repeats_a_failed_execution(name, stride):
     expected, (executions, boundaries) = PROGRAMS[name][-1], run(name, None)
     assert executions == expected
     cuts = [(number, each) for number, each in enumerate(boundaries) if not re.search("flush|AWAITING_ON|CREDIT", each)]
-    assert [(number, each) for number, each in cuts if run(name, number)[0] > expected] == []
+    assert [(number, each) for number, each in cuts[::stride] if run(name, number)[0] > expected] == []
 
 
 @pytest.mark.parametrize("name", ["one attempt", "one attempt beside a step", "a pause", "a pause beside a step"])

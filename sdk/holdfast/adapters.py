@@ -126,15 +126,16 @@ def ignore_shield() -> None:
 
 
 def interrupt_step(future: Future[Any]) -> None:
-    """Raise CancelledError in the ``async def`` step of a future that the handler has cancelled, which would run on.
+    """Raise CancelledError in the ``async def`` step of a future that the handler has cancelled.
 
-    Further steps wait for its end. This records nothing, and has no effect in a saga, or once the attempt has ended.
+    Further steps wait for its end. This records nothing, and spares the steps of a saga and at-most-once steps. Only
+    invocations that began before 0.11.0 need it: in others, cancelling the future does the same.
     """
     invocation, is_handler = current()
     attempt = invocation.active_attempt if invocation is not None and is_handler else None
     context: Any = None if attempt is None else attempt.context
     if context is not None:
-        context._core.steps.interrupted += (future,)
+        context._journal.completions.leave(cast("Any", future).step_id)
 
 
 def is_in_step() -> bool:

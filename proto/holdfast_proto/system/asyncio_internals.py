@@ -117,6 +117,17 @@ def gathered_futures(future: asyncio.Future[Any]) -> Sequence[asyncio.Future[Any
     return getattr(future, "_children", ())
 
 
+def watch_failed_gathers(loop_type: type[Any], on_failure: Callable[[Any, list[asyncio.Future[Any]]], None]) -> None:
+    """Call ``on_failure(loop, unfinished)`` when a future of `asyncio.gather` on a loop of this type gets an error."""
+
+    def set_exception(future: asyncio.Future[Any], error: Any) -> None:
+        asyncio.Future.set_exception(future, error)  # pyright: ignore[reportUnknownMemberType]
+        if type(loop := future.get_loop()) is loop_type:
+            on_failure(loop, [each for each in gathered_futures(future) if not each.done()])
+
+    vars(asyncio.tasks)["_GatheringFuture"].set_exception = set_exception
+
+
 def wrap_task_group_exit(task_type: type[asyncio.Task[Any]], wrapper: Callable[..., Any]) -> None:
     """Make tasks of this type leave a TaskGroup through ``wrapper(task, leave, error, trace)``, where ``leave`` is the
     group's own ``__aexit__``. Other tasks are not affected. A loop or a task has no other way to take part in that."""

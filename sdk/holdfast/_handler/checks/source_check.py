@@ -1,5 +1,4 @@
-"""Scans the source of handlers for non-determinism: clocks, randomness, IO and iteration over sets. It also finds
-loops that would swallow a cancellation.
+"""Scans the source of handlers for non-determinism: clocks, randomness, IO and iteration over sets.
 
 The scan runs before serving, so it costs nothing per call. It can be wrong, so it only warns, with file and line. Names
 are resolved as the handler would resolve them, and calls to the user's own functions are followed. Functions passed to
@@ -26,7 +25,6 @@ from types import FunctionType, ModuleType
 from typing import Any
 from weakref import WeakSet
 
-from holdfast._handler.checks.swallowed_cancellation import swallowing_clauses
 from holdfast._handler.diagnostics.location import is_user_code
 from holdfast._values.syntax import parse
 from holdfast.errors import ReplayWarning
@@ -37,7 +35,6 @@ _IO = "runs again in each replay; call it through ctx.run, as in `await ctx.run(
 _SLEEP = "waits again in each replay, and blocks its thread; use ctx.sleep"
 _PROCESS = "returns a different value in each process, and so in a replay after a restart"
 _ORDER = "has a different order in each process, and so in a replay after a restart; use sorted(...)"
-_SWALLOWS = "also catches the invocation's cancellation, and the loop goes on; put `except Cancelled: raise` before it"
 _RANDOM_SEEDED = ("seed", "getstate", "setstate")
 _KNOWN: dict[object, str] = {
     **dict.fromkeys((time.time, time.time_ns, time.monotonic, time.monotonic_ns), _CLOCK),
@@ -93,7 +90,7 @@ def _warn(function: FunctionType, handler: str, depth: int) -> None:
 
 
 def _problem(called: object) -> str | None:
-    if called is _ORDER or called is _SWALLOWS:
+    if called is _ORDER:
         return str(called)
     try:
         if called in _KNOWN:
@@ -108,8 +105,7 @@ def _problem(called: object) -> str | None:
 def _calls(function: FunctionType) -> Iterator[tuple[int, str, object]]:
     """Yield the line, source text and callee of each statically resolvable call in the function's own body.
 
-    A loop over a set that awaits or uses the context is yielded as a call of `_ORDER`, and a clause that would
-    swallow a cancellation as a call of `_SWALLOWS`.
+    A loop over a set that awaits or uses the context is yielded as a call of `_ORDER`.
     """
     try:
         lines, first = inspect.getsourcelines(function)
@@ -121,8 +117,6 @@ def _calls(function: FunctionType) -> Iterator[tuple[int, str, object]]:
         return
     names = _names(function)
     sets = _Sets(definition, names)
-    for line, clause in swallowing_clauses(definition, lambda node: _resolve(node, names)):
-        yield first + line - 1, f"`{clause}`", _SWALLOWS
     pending: list[ast.AST] = [*definition.body]
     while pending:
         node = pending.pop(0)

@@ -98,6 +98,7 @@ class Calls(msgspec.Struct, eq=False):
     # ---------------------------------------------------------------- results of existing invocations
 
     def attach(self, invocation: Any, type: Any, idempotency_key: str | None) -> Any:
+        self._journal.check_work()
         target, serde = _result_of(invocation, type, idempotency_key)
         number = self._next_completion_id()
         message = pb.AttachInvocationCommandMessage(result_completion_id=number, **target)
@@ -133,7 +134,7 @@ class Calls(msgspec.Struct, eq=False):
         cancel_abandoned: bool | None = None,
     ) -> Any:
         journal = self._journal
-        journal.check()
+        journal.check_work()
         definition = self._target(handler, idempotency_key, headers)
         self._check_own_key(handler, definition)
         parameter = encoded_argument(definition, args, kwargs, journal)
@@ -165,7 +166,7 @@ class Calls(msgspec.Struct, eq=False):
         headers: Mapping[str, str] | None,
         cancel_abandoned: bool | None,
     ) -> Any:
-        self._journal.check()
+        self._journal.check_work()
         message = pb.CallCommandMessage(
             **self._fields_of(target, idempotency_key),
             idempotency_key=idempotency_key,
@@ -291,7 +292,7 @@ class Calls(msgspec.Struct, eq=False):
         headers: Mapping[str, str] | None = None,
     ) -> Sent:
         journal = self._journal
-        journal.check()
+        journal.check_work()
         definition = self._target(handler, idempotency_key, headers)
         parameter = encoded_argument(definition, args, kwargs, journal)
         if self._batch is not None and definition.type is not HandlerType.WORKFLOW_RUN:
@@ -327,7 +328,7 @@ class Calls(msgspec.Struct, eq=False):
     def send_by_name(
         self, target: NamedTarget, delay: When | None, idempotency_key: str | None, headers: Mapping[str, str] | None
     ) -> Sent:
-        self._journal.check()
+        self._journal.check_work()
         if headers:
             _check_options(self._journal, target.service, target.handler, headers)
         message = pb.OneWayCallCommandMessage(

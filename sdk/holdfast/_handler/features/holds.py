@@ -104,7 +104,7 @@ class Holds:
 
     def acquire(self, limit: Limit, indexes: int, timeout_ms: int | None) -> tuple[HoldBlock, Future[int]]:
         journal = self._journal
-        journal.check()
+        journal.check_work()
         if any(block.limit == limit.name for block in open_blocks()):
             raise TerminalError(
                 f"the handler holds a permit of the limit {limit.name} and asks for another, which can deadlock: "

@@ -39,6 +39,7 @@ class DurablePromise(Promise[Any], Operations):
         return self.wait().__await__()
 
     def wait(self) -> Future[Any]:
+        self._journal.check_work()
         number = self._next_completion_id()
         command = pb.GetPromiseCommandMessage(key=self._name, result_completion_id=number)
         decode = wire.value_decoder(self._reader, f"promise {self._name!r}")

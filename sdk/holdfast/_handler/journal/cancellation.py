@@ -10,7 +10,7 @@ they can be cancelled too, and once those and its steps have ended. Signals that
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import msgspec
@@ -107,7 +107,22 @@ class Cancellation(msgspec.Struct, eq=False):
     """The completion ids of the results that the handler has got between the first signal and its error."""
     refused_references: set[bytes] | None = None
     """The digits of each ``ctx.uuid()`` that a refused step or call was passed, for the marks of their undos."""
+    guard: Callable[[], None] | None = None
+    """Set once one has been raised. It raises again unless the running code is cleanup; see `cleanup_only`."""
+    has_refused_work: bool = False
+    """Whether it has done so to code that had caught the cancellation. The handler must not succeed then."""
     _latest: pb.Notification | None = None
+
+    def set_guard(self, guard: Callable[[], None]) -> None:
+        self.guard = guard
+
+    def check_work(self) -> None:
+        """Call this before the handler begins work or a wait. Its own state and attributes are no work."""
+        if self.guard is not None:
+            self.guard()
+
+    def note_refused_work(self) -> None:
+        self.has_refused_work = True
 
     def note_refused(self, references: Sequence[bytes]) -> None:
         if self.refused_references is None:
@@ -146,9 +161,9 @@ class Cancellation(msgspec.Struct, eq=False):
         self.is_requested = False
 
     def close(self) -> None:
-        """Drop the gate and the stop, which refer to the journal."""
-        if self.gate is not None or self.stop is not None:  # Writing a struct's field is slow.
-            self.gate = self.stop = None
+        """Drop the gate, the stop and the guard, which refer to the journal."""
+        if self.gate is not None or self.delivered:  # Writing a struct's field is slow.
+            self.gate = self.stop = self.guard = None
 
     @property
     def received(self) -> int:

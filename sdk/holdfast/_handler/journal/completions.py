@@ -24,6 +24,8 @@ class Completions(msgspec.Struct, eq=False):
     """Those of `waiters` that belong to sleeps."""
     given_up: list[int] = []
     """The steps whose futures were cancelled, and that no command has marked yet. The futures append to it."""
+    left: set[int] | None = None
+    """The steps that the handler has left since the attempt last looked; see `left_steps`."""
     _idle_timers: tuple[int, ...] = ()  # What `report_idle_timers` last told the node.
     _list_items: dict[int, list[bytes]] | None = None  # By the completion id of their read.
 
@@ -64,6 +66,15 @@ class Completions(msgspec.Struct, eq=False):
     def open_steps(self) -> list[int]:
         """Return the completion ids of the steps whose results were not delivered."""
         return [number for number, waiter in self.waiters.items() if getattr(waiter, "is_step", False)]
+
+    def leave(self, step: int) -> None:
+        if self.left is None:
+            self.left = set()
+        self.left.add(step)
+
+    def take_left(self) -> set[int]:
+        left, self.left = self.left, None
+        return left or set()
 
     def take_given_up(self) -> bytes:
         """Return the mark that tells a reset which steps a replay would not start."""

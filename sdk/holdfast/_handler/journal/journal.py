@@ -591,6 +591,11 @@ class Journal:
         if self.owner != get_ident():
             raise self._refusal()
 
+    def check_work(self) -> None:
+        """Like `check`, before work or a wait, which a cancelled handler may begin only as cleanup."""
+        self.check()
+        self.cancellation.check_work()
+
     def _refusal(self) -> BaseException:
         if self.closed:
             return Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")

@@ -84,6 +84,10 @@ MISTAKE_RULES = 6
 undo of a saga that it leaves."""
 STOP_RULES = 6
 """A cancellation is raised once the open steps and calls have ended, and after their successes; see `step_stop`."""
+CLEANUP_RULES = 6
+"""A cancelled handler can begin work only as cleanup; see `cleanup_only`."""
+GIVING_UP_RULES = 6
+"""Cancelling the future of a call cancels the callee, and cancelling that of a step interrupts its coroutine."""
 CURRENT_RULES = 6
 
 

@@ -20,11 +20,12 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import checking_fields
 from holdfast._handler.diagnostics.location import await_location
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import TASK_RULES, VARIABLE_RULES
+from holdfast._handler.journal.rules import CLEANUP_RULES, TASK_RULES, VARIABLE_RULES
+from holdfast._handler.runners.cancelled_tasks import CancelledTasks
 from holdfast._handler.runners.cleanup_code import CleanupCall, running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
-from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
+from holdfast._handler.runners.ending import as_cancelled, ends_as_cancelled, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import BUSY_LOOP_SECONDS_MAX, BusyLoop, InvocationLoop, current_durable_task
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.owed_tasks import cleanup_tasks
@@ -88,7 +89,7 @@ class AsyncRunner:
         self._calls = calls
         self._cancellation: TaskCancellation | None = None
         self._must_yield = must_yield
-        self._loop = InvocationLoop(invocation, clock, checks, journal.completions.given_up)
+        self._loop = InvocationLoop(invocation, clock, checks, journal.completions)
         self._newer_fields = invocation.newer_fields
         self._main: DurableTask[Any] | None = None
         self._ending: Outcome | None = None  # How the main task has ended, while the handler winds down.
@@ -150,8 +151,10 @@ class AsyncRunner:
         return owed.includes(task) and (also_in_cleanup or not owed.runs_cleanup()) and not self.is_behind_shield
 
     def cancellation_error(self) -> Cancelled:
+        task = cast("DurableTask[Any]", asyncio.current_task(self._loop) or self._main)
+        task.note_cancellation()
         if (owed := self.cancellation.owed) is not None:
-            owed.note_told(cast("DurableTask[Any]", asyncio.current_task(self._loop) or self._main))
+            owed.note_told(task)
         return self.cancellation.error()
 
     def has_waited_since(self, step: Any) -> bool:
@@ -220,6 +223,8 @@ class AsyncRunner:
                 if journal.cancellation.stop is not None:  # The loop was paused.
                     self._advance_cancellation(main)
             while not (main.done() and self._wind_down(main)):
+                if self._calls.given_up and not loop.paused:
+                    self._calls.cancel_given_up()
                 background = self.background
                 if background is not None and not (loop.paused or journal.failure) and background.advance():
                     loop.run()
@@ -263,6 +268,8 @@ class AsyncRunner:
         journal, cancellation = self._journal, self._journal.cancellation
         if cancellation.is_requested and may_raise_cancellation(journal, self._loop.invocation, self._calls):
             cancellation.take_request()
+            if cancellation.guard is None and journal.rules >= CLEANUP_RULES:
+                CancelledTasks(journal, self._loop, self.cancellation)
             if cancellation.stop is None or self.cancellation.has_cancelled:
                 self._cancel(main)
             else:
@@ -364,7 +371,7 @@ class AsyncRunner:
         error = main.exception()
         outcome = Outcome(main.result()) if error is None else Outcome(error=error)
         owed = None if self._cancellation is None else self._cancellation.owed
-        if owed is not None and owed.includes(main) and ends_owed_cancellation(outcome, self._journal):
+        if ends_as_cancelled(outcome, self._journal, is_owed=owed is not None and owed.includes(main)):
             return as_cancelled(outcome, self._journal)
         return outcome
 
@@ -462,7 +469,9 @@ class AsyncFuture(_Future[T]):
         if self.on_cancel is not None:
             self.on_cancel()
         if step := getattr(self, "step_id", 0):
-            cast("InvocationLoop", self.get_loop()).given_up.append(step)
+            loop = cast("InvocationLoop", self.get_loop())
+            loop.completions.given_up.append(step)
+            loop.note_left((self,))
         if step or self.on_cancel is not None:
             cast("InvocationLoop", self.get_loop()).invocation.error_origins.setbacks += 1
         return True

@@ -15,7 +15,7 @@ from types import AsyncGeneratorType, CodeType, FrameType
 from typing import Any, NamedTuple
 
 from holdfast._handler.diagnostics.location import OWNERS
-from holdfast._handler.runners.control_flow import catching_lines, handler_lines, raising_lines
+from holdfast._handler.runners.control_flow import catching_lines, handler_lines, is_raised_again, raising_lines
 
 _EXITS = ("__exit__", "__aexit__")
 _FRAMEWORKS = ("anyio", "pydantic_ai", "pydantic_graph")
@@ -81,6 +81,24 @@ def running_cleanup(outermost: CodeType) -> CleanupCall | None:
 
 def waits_in_cleanup(coroutine: Any) -> bool:
     return CleanupTest(frames := [*waiting_frames(coroutine)]).includes(frames)
+
+
+def is_handling(frames: Sequence[FrameType]) -> bool:
+    """Return whether these frames are in cleanup, or in any ``except`` clause."""
+    is_in_clause = any(frame.f_lineno in handler_lines(frame.f_code, only_finally=False) for frame in frames)
+    return is_in_clause or _is_in_exit(frames)
+
+
+def is_leaving(frames: Sequence[FrameType]) -> bool:
+    """Like `is_handling`, and also true of a task group's exit, which waits for the cleanup of its tasks."""
+    return is_handling(frames) or any(map(_is_exit_of_framework, frames))
+
+
+def is_passed_on(frames: Sequence[FrameType]) -> bool:
+    """Return whether the user's first clause that would catch a cancellation in these frames would raise it again."""
+    own = (frame for frame in reversed(frames) if OWNERS[frame.f_code.co_filename] is not None)
+    answers = (is_raised_again(frame.f_code, frame.f_lasti) for frame in own)
+    return next((each for each in answers if each is not None), False)
 
 
 def _is_exit_of_sdk(frame: FrameType) -> bool:

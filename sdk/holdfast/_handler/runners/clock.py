@@ -88,6 +88,9 @@ class HandlerClock(msgspec.Struct, eq=False):
         due_ms = None if self._due_ms is None else self._due_ms.get(completion_id)
         return due_ms is not None and due_ms <= self._node.now_ms() + length_ms
 
+    def check_work(self) -> None:
+        self._journal.cancellation.check_work()
+
     def sleep(self, length_ms: int, waiter: Waiter, name: str = "") -> int:
         """Complete ``waiter`` after ``length_ms``. Return the real time at which that is due."""
         wake_up_ms = self._issue(self._node.now_ms() + length_ms, waiter, name)

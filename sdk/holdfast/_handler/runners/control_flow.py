@@ -58,6 +58,13 @@ class _Handlers:
         if following.opname == "POP_TOP":
             yield following.positions.lineno, True
 
+    def catching_clause(self, handler: int) -> frozenset[int]:
+        """Return the lines of the handler's clause that a cancellation would enter, to judge by the names in it."""
+        for (first, catches), (end, _) in pairwise([*self.clauses(handler), (inf, False)]):
+            if catches:
+                return frozenset(line for line in self.lines({handler}) if first <= line < end)
+        return frozenset()
+
 
 @lru_cache(maxsize=1_024)
 def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
@@ -74,14 +81,19 @@ def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
 
 @lru_cache(maxsize=1_024)
 def catching_lines(code: CodeType) -> frozenset[int]:
-    """Return the lines of the ``except`` clauses that a cancellation would enter, to judge by the names in them."""
-    found, lines = _Handlers(code), set[int]()
-    for handler in found.openings:
-        for (first, catches), (end, _) in pairwise([*found.clauses(handler), (inf, False)]):
-            if catches:
-                lines.update(line for line in found.lines({handler}) if first <= line < end)
-                break
-    return frozenset(lines)
+    """Return the lines of the ``except`` clauses that a cancellation would enter."""
+    found = _Handlers(code)
+    return frozenset(line for handler in found.openings for line in found.catching_clause(handler))
+
+
+@lru_cache(maxsize=1_024)
+def is_raised_again(code: CodeType, offset: int) -> bool | None:
+    """Return whether the clause that would catch a cancellation here can only end by raising; None without a clause."""
+    found, at = _Handlers(code), offset
+    while (at := found.targets.get(at, -1)) >= 0:
+        if at in found.openings and (lines := found.catching_clause(at)):
+            return len(lines) > 1 and lines - {min(lines)} <= raising_lines(code)
+    return None
 
 
 @lru_cache(maxsize=1_024)

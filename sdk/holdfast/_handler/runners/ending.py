@@ -28,12 +28,14 @@ def may_raise_cancellation(journal: Journal, invocation: Invocation, calls: Open
     return may_raise_cancellation(journal, invocation, calls)
 
 
-def ends_owed_cancellation(outcome: Outcome, journal: Journal) -> bool:
-    """Return whether a handler that has ended before it got its cancellation counts as cancelled all the same.
+def ends_as_cancelled(outcome: Outcome, journal: Journal, *, is_owed: bool) -> bool:
+    """Return whether a handler counts as cancelled although it has ended before it got that error, or has caught it.
 
     A retry would only fail again, and a result would claim work that was refused."""
-    stop = journal.cancellation.stop
-    return is_retried(outcome, journal) or (outcome.error is None and stop is not None and stop.has_refused_call)
+    stop, has_refused = journal.cancellation.stop, journal.cancellation.has_refused_work
+    if outcome.error is None:
+        return has_refused or (is_owed and stop is not None and stop.has_refused_call)
+    return (has_refused or is_owed) and is_retried(outcome, journal)
 
 
 def as_cancelled(outcome: Outcome, journal: Journal) -> Outcome:

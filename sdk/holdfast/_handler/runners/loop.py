@@ -15,7 +15,7 @@ import inspect
 import sys
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from itertools import takewhile
@@ -28,7 +28,8 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from holdfast._handler.diagnostics.location import await_location, caller, innermost_frame, is_user_code
-from holdfast._handler.journal.rules import MISTAKE_RULES, TASK_RULES
+from holdfast._handler.journal.completions import Completions
+from holdfast._handler.journal.rules import GIVING_UP_RULES, MISTAKE_RULES, TASK_RULES
 from holdfast._handler.runners.anyio_scopes import AnyioScopes
 from holdfast._handler.runners.cleanup_code import running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
@@ -50,6 +51,7 @@ from holdfast_proto.system.asyncio_internals import (
     set_running_loop,
     shielded_future,
     sleeping_future,
+    watch_failed_gathers,
 )
 
 if TYPE_CHECKING:
@@ -110,10 +112,9 @@ class _Handle(msgspec.Struct, eq=False):
 class InvocationLoop(CustomLoop):
     """An asyncio event loop without IO, whose timers are durable sleeps."""
 
-    def __init__(self, invocation: Invocation, clock: HandlerClock, checks: Checks, given_up: list[int]) -> None:
+    def __init__(self, invocation: Invocation, clock: HandlerClock, checks: Checks, completions: Completions) -> None:
         self.checks = checks
-        self.given_up = given_up
-        """See `Completions.given_up`."""
+        self.completions = completions
         self.invocation = invocation
         """The invocation that owns this loop, for log records."""
         self.paused = False
@@ -134,6 +135,8 @@ class InvocationLoop(CustomLoop):
         self._generators: WeakKeyDictionary[AsyncGenerator[Any, Any], Context] | None = None
         self.cleanups: Cleanups | None = None
         """None until an adapter adds one, or the handler starts a generator."""
+        self.on_task: Callable[[DurableTask[Any], DurableTask[Any]], None] | None = None
+        """Called with each new task and its creator, once a cancellation has been raised."""
         self._thread = get_ident()
         self._closed = False
         self._reports_errors = True
@@ -226,7 +229,7 @@ class InvocationLoop(CustomLoop):
         self._tasks.clear()
         self.ready.clear()
         self.shields.clear()
-        self.cleanups = None
+        self.cleanups = self.on_task = None
         if self.anyio_scopes is not None:
             self.anyio_scopes.close()
             self.anyio_scopes = None
@@ -288,6 +291,8 @@ class InvocationLoop(CustomLoop):
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
+        if self.on_task is not None and sleeping_future(handle) is not None:
+            self._clock.check_work()
         delay_ms = round(when * 1000 - self._clock.time_ms(), 3)
         if delay_ms <= 0 or self._closed:  # A closed loop runs nothing, and must not record a sleep.
             self.call_soon(run_timer, handle)
@@ -311,6 +316,13 @@ class InvocationLoop(CustomLoop):
         else:
             self.note_wait()  # asyncio creates one for each of its waits, as for a race or an event.
         return future
+
+    def note_left(self, futures: Iterable[asyncio.Future[Any]]) -> None:
+        """Note the steps among futures that the handler has stopped waiting for; see `left_steps`."""
+        if self.invocation.rules >= GIVING_UP_RULES:
+            for future in futures:
+                if step := getattr(future, "step_id", 0):
+                    self.completions.leave(step)
 
     def note_wait(self) -> None:
         if self._main is not None and not self._main.done():
@@ -349,6 +361,8 @@ class InvocationLoop(CustomLoop):
             task.creator, task.was_shielded = parent.serial, parent.was_shielded
             if running_cleanup(InvocationLoop.run.__code__):
                 task.is_cleanup = True
+            if self.on_task is not None:
+                self.on_task(task, parent)
         self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.
         return task
@@ -414,6 +428,9 @@ class InvocationLoop(CustomLoop):
             coroutine: Any = self._main.get_coro()
             return await_location(coroutine)
         return caller()
+
+
+watch_failed_gathers(InvocationLoop, InvocationLoop.note_left)
 
 
 def enter_handlers(checks: Checks) -> Any:

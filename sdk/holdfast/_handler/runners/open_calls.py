@@ -1,8 +1,9 @@
 """The calls of one attempt whose results have not arrived, and when their callees are cancelled.
 
-A call is *abandoned* when the handler cancels its future, as a timeout or a failed task group does, or ends without its
-result. The callee is then cancelled if the call was made in a `Block` or with ``cancel_abandoned``; otherwise it runs
-on, with a warning. A cancellation of this invocation is passed on to the callees in either case.
+A call is *given up* when the handler cancels its future, as a timeout or a failed task group does. The callee is then
+cancelled when the handler next waits or ends, but not if the attempt fails first: its retry may want the result. If
+the handler merely ends without the result, the callee runs on, with a warning. ``cancel_abandoned`` decides both cases
+instead. A cancellation of this invocation is always passed on to the callees.
 
 Cancelling a callee takes its id, which the node sends right after the call. Until then the request waits here. The
 order of the commands therefore depends only on the journal, and is the same on replay.
@@ -18,7 +19,7 @@ import msgspec
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES, TASK_RULES
+from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES, GIVING_UP_RULES, TASK_RULES
 from holdfast._handler.runners.blocks import Block
 from holdfast._handler.runners.runner import DurableFuture
 from holdfast._sdk_logger import SdkLogger
@@ -95,6 +96,8 @@ class OpenCalls(msgspec.Struct, eq=False):
     _journal: Journal
     _invocation: Invocation
     calls: dict[OpenCall, None] = {}  # msgspec gives each instance its own
+    given_up: list[OpenCall] | None = None
+    """Those that `cancel_given_up` has yet to cancel."""
     blocks: Sequence[Block] | None = None
     """The open blocks of all tasks, as the feature that opens them lists them; None until the handler enters one."""
 
@@ -114,6 +117,7 @@ class OpenCalls(msgspec.Struct, eq=False):
 
     def close(self) -> None:
         """Break the reference cycles between the calls and their futures."""
+        self.given_up = None
         for call in list(self.calls):
             self.remove(call)
 
@@ -139,6 +143,10 @@ class OpenCalls(msgspec.Struct, eq=False):
         if self._journal.closed or call.is_cancelled:
             return
         cancels = call.cancel_abandoned
+        if self._journal.rules >= GIVING_UP_RULES and cancels is not False and not call.is_unwanted:
+            self.given_up = self.given_up or []
+            self.given_up.append(call)
+            return
         if cancels is None:
             cancels = call.block is not None and call.block.may_be_undone
         if (cancels or call.is_unwanted) and self._journal.rules >= TASK_RULES:
@@ -146,8 +154,14 @@ class OpenCalls(msgspec.Struct, eq=False):
         else:
             self._report_left_running(call, "stopped waiting for")
 
+    def cancel_given_up(self) -> None:
+        calls, self.given_up = self.given_up, None
+        for call in calls or ():
+            self.cancel(call)
+
     def abandon_all(self) -> None:
         """Abandon the calls of a handler that ends, or continues from a checkpoint."""
+        self.cancel_given_up()
         for call in list(self.calls):
             if (call.cancel_abandoned or call.is_unwanted) and self._journal.rules >= TASK_RULES:
                 self.cancel(call)

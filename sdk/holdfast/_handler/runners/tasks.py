@@ -25,6 +25,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from holdfast._handler.journal.draws import CountingRandom
+from holdfast._handler.runners.cleanup_only import Notice
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled
 from holdfast_proto.system.asyncio_internals import awaited_future, is_anyio_reason, wrap_task_group_exit, wrap_timeouts
@@ -97,6 +98,7 @@ class TaskCoroutine(msgspec.Struct, eq=False):
             self.send, self.throw = coroutine.send, coroutine.throw
             if isinstance(error, asyncio.CancelledError):
                 error = TaskCancelled.of(request, loop).with_traceback(error.__traceback__)
+                cast("DurableTask[Any]", asyncio.current_task(loop)).note_cancellation()
             else:
                 on_missed()
             try:
@@ -160,6 +162,10 @@ class DurableTask(asyncio.Task[T]):
     """Whether a shield kept the invocation's first cancellation from it or its creator, and no later one reached it."""
     is_cleanup = False
     """Whether cleanup has created it."""
+    notice = Notice.NONE
+    """What it has been told of the invocation's cancellation."""
+    follows_cancellation = False
+    """Whether cleanup has created it after that cancellation."""
     ignores_shield = False
     """Whether a shield directly around it protects nothing; see `holdfast.adapters.ignore_shield`."""
     _requests = 0  # How many of asyncio's count of cancellations are the invocation's.
@@ -181,6 +187,9 @@ class DurableTask(asyncio.Task[T]):
     def is_cancelled(self) -> bool:
         """Whether it was asked to stop, by the invocation's cancellation or another. It may still be cleaning up."""
         return self.request is not None or self.cancelling() > 0
+
+    def note_cancellation(self) -> None:
+        self.notice = max(self.notice, Notice.CANCELLED)
 
     def get_coro(self) -> Any:
         return cast("TaskCoroutine", super().get_coro()).coroutine

@@ -27,9 +27,10 @@ from holdfast._handler.capacity.permit_waiters import PermitWaiters
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import TASK_RULES
+from holdfast._handler.journal.rules import CLEANUP_RULES, GIVING_UP_RULES, TASK_RULES
 from holdfast._handler.runners.cleanup_code import CleanupCall, CleanupTest, running_cleanup, running_frames
-from holdfast._handler.runners.ending import as_cancelled, ends_owed_cancellation, is_retried, may_raise_cancellation
+from holdfast._handler.runners.cleanup_only import CancellationIgnored, Notice, refusal, runs_cleanup
+from holdfast._handler.runners.ending import as_cancelled, ends_as_cancelled, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import (
@@ -65,6 +66,7 @@ class ThreadRunner:
         "_job",
         "_journal",
         "_must_yield",
+        "_notice",
         "_on_blocked",
         "_owed",
         "_state",
@@ -113,6 +115,7 @@ class ThreadRunner:
         self._thread = 0  # Its identifier, once the handler runs.
         self._owed: CleanupTest | None = None  # Set while the handler is owed a cancellation; see `step_stop`.
         self._interrupts_waits = False  # Its cleanup was under way already, so only steps and calls are spared.
+        self._notice = Notice.CANCELLED  # It counts once the handler is no longer owed the cancellation.
         self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
@@ -243,6 +246,8 @@ class ThreadRunner:
         assert awaits is not None, "the handler is blocked"
         stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
+        if journal.rules >= CLEANUP_RULES:
+            journal.cancellation.set_guard(self._check_work)
         spared = {} if stop is None else {id(future): future.cleanup_call for future in stop.take_spared()}
         if stop is not None:
             stop.deliver_successes()
@@ -308,11 +313,11 @@ class ThreadRunner:
         try:
             try:
                 outcome = Outcome(value=function(*args, **kwargs))
-            except Exception as error:  # noqa: BLE001 - it is handed to the attempt
+            except (Exception, Cancelled, CancellationIgnored) as error:  # noqa: BLE001 - it is handed to the attempt
                 outcome = Outcome(error=error)
-            if self._owed is not None:
-                outcome = as_cancelled(outcome, journal) if ends_owed_cancellation(outcome, journal) else outcome
-                self._owed = None
+            if ends_as_cancelled(outcome, journal, is_owed=self._owed is not None):
+                outcome = as_cancelled(outcome, journal)
+            self._owed = None
             if self.background is not None:
                 self.background.close()
             self.outcome = self._wind_down(outcome) if self._calls.calls and journal.failure is None else outcome
@@ -341,6 +346,12 @@ class ThreadRunner:
                 call.id_future = self.future(decode_invocation_id)  # The handler may have cancelled its own.
                 self.wait(call.id_future)
         return outcome
+
+    def _check_work(self) -> None:
+        journal, frames = self._journal, running_frames(ThreadRunner._run.__code__)
+        if self._owed is None and not runs_cleanup(journal, frames):
+            self._notice, error = refusal(self.invocation, journal, self._notice, journal.cancellation.error(), frames)
+            raise error
 
     def wait_shielded(self, future: BlockingFuture[Any]) -> None:
         """Block until ``future`` is done. A cancellation raises Cancelled, but does not affect the future's work."""
@@ -378,6 +389,8 @@ class ThreadRunner:
 
     def _block(self, future: BlockingFuture[Any]) -> None:
         journal = self._journal
+        if self._calls.given_up:
+            self._calls.cancel_given_up()
         self._awaits, self.waited_at = future, journal.last_completion_id
         journal.leave()
         self._threads.on_loop(self._thread_blocked)
@@ -385,6 +398,10 @@ class ThreadRunner:
         self._awaits = None
         journal.enter()
         journal.check()
+
+    def note_left(self, future: BlockingFuture[Any]) -> None:
+        if self._journal.rules >= GIVING_UP_RULES and (step := getattr(future, "step_id", 0)):
+            self._journal.completions.leave(step)
 
     def note_raised(self, error: BaseException) -> None:
         """A stopped step raises the cancellation without a wait. Outside of cleanup, the handler is owed no other."""
@@ -424,6 +441,7 @@ class BlockingFuture(DurableFuture[T]):
         self.fail(asyncio.CancelledError(msg) if msg is not None else asyncio.CancelledError())
         if self.on_cancel is not None:
             self.on_cancel()
+        self._runner.note_left(self)
         return True
 
     # ---------------------------------------------------------------- as a waiter of the journal

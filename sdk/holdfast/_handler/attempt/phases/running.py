@@ -178,11 +178,15 @@ class Running(Loaded):
         journal, runner, issuer, out = core.journal, core.runner, core.steps, attempt.out
         if journal.readings is not None:
             store_readings_first(journal, issuer.new_steps)
-        retries = None
+        retries, left = None, journal.completions.left and journal.completions.take_left()
         if attempt.steps is not None:
             # An epilogue, which runs once there is an outcome, lets steps end.
-            if (journal.cancellation.delivered or issuer.interrupted) and runner.outcome is None:
-                attempt.steps.stops.interrupt(journal.cancellation.cleanup_from, issuer.interrupted, issuer.new_steps)
+            if journal.cancellation.delivered and runner.outcome is None:
+                attempt.steps.stops.interrupt(journal.cancellation.cleanup_from, issuer.new_steps)
+            if left and runner.outcome is None:
+                attempt.steps.create_left().add(left)
+            if attempt.steps.left is not None and issuer.new_steps:
+                attempt.steps.left.hold_back(issuer.new_steps)
             if (retries := attempt.steps.retries) is not None:
                 suspension.limit_delay(attempt.steps, attempt.suspension)
         steps: list[Step] = []

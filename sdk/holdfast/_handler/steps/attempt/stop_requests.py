@@ -5,7 +5,7 @@ A coroutine gets CancelledError, unless a saga must know its outcome. A thread c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from operator import attrgetter
 
 from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
@@ -28,16 +28,15 @@ class StopRequests:
         self._executor = executor
         self._limit: TimeLimit | None = None  # of a cancellation's wait
 
-    def interrupt(self, cancelled_from: int, futures: Sequence[object], issued: list[Step]) -> None:
+    def interrupt(self, cancelled_from: int, issued: list[Step]) -> None:
         """Interrupt the coroutines that a cancellation has reached, and let the ``issued`` steps wait for them.
 
-        Steps from ``cancelled_from`` on are the handler's cleanup. An adapter has cancelled the ``futures``."""
+        Steps from ``cancelled_from`` on are the handler's cleanup."""
         works_for_saga = self._owner.works_for_saga
-        given_up = set(map(id, () if works_for_saga else futures))
         unwanted = [
             step
             for step in self._running()
-            if (step.completion_id < cancelled_from or id(step.future) in given_up)
+            if step.completion_id < cancelled_from
             and step.is_settled
             and step.is_interruptible
             and not (works_for_saga and step.is_stopping)

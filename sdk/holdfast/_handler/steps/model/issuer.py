@@ -10,6 +10,7 @@ their first use, so each must leave the fields of the others alone.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import copy_context
 from functools import partial
@@ -19,6 +20,7 @@ import msgspec
 
 from holdfast._handler.attempt.interception import Interception
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
+from holdfast._handler.diagnostics.failure import is_group_failure
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.draws import has_shifted, may_have_shifted
@@ -31,7 +33,7 @@ from holdfast._handler.sameness.marks import arguments_field, identity_field
 from holdfast._handler.steps.model.at_most_once import decode_failure
 from holdfast._handler.steps.model.options import COMMON_OPTIONS, failure_options, policy_of
 from holdfast._handler.steps.model.references import StepOrigin, recorded_task, task_field
-from holdfast._handler.steps.model.step import DEFAULT_POLICY, Step, StepKind, kind_of, refusing
+from holdfast._handler.steps.model.step import DEFAULT_POLICY, Handling, Step, StepKind, kind_of, refusing
 from holdfast._handler.steps.results.exceptions import rebuild_terminal_error
 from holdfast.context import Future, StepOptions
 from holdfast.errors import TerminalError, UsageError
@@ -97,8 +99,6 @@ class StepIssuer(msgspec.Struct, eq=False):
     wrappers: list[StepWrapper] = []
     saga_waits: Sequence[tuple[Future[Any], Sequence[int]]] = ()
     """The futures of `note_saga_wait`, with the steps that they wait for."""
-    interrupted: tuple[Future[Any], ...] = ()
-    """The futures that were passed to `holdfast.adapters.interrupt_step`."""
     _counts: dict[tuple[int | bytes, str], int] = {}  # The latest `StepOrigin.number`, by item or task, and name.
 
     def wrap(self, wrapper: StepWrapper) -> None:
@@ -119,6 +119,8 @@ class StepIssuer(msgspec.Struct, eq=False):
         ``on_issued`` gets the step's completion id and origin, even if its result is recorded."""
         journal, invocation = self._journal, self._invocation
         journal.check()
+        if journal.cancellation.guard is not None and not after:
+            journal.cancellation.guard()
         kind = kind_of(function, options)
         refusal = kind.result.json_problem and kind.result.refusal(invocation.rules)
         for argument in args:
@@ -190,6 +192,8 @@ class StepIssuer(msgspec.Struct, eq=False):
             number, kind, function, args, kwargs, variables, future, invocation, position, retry, policy, around, after,
             again, origin, new.durable_first, new.is_commit, new.is_interruptible,
         )  # fmt: skip
+        if (handled := sys.exception()) is not None and handled is not journal.outer_error:
+            step.note_handling(Handling.GROUP_FAILURE if is_group_failure(handled) else Handling.ERROR)
         if again:
             step.restore_failures(*self.retried)
         self.new_steps.append(step)

@@ -12,8 +12,6 @@ from tests.programs.pairs import scenario as s
 from tests.programs.pairs.rig import Rig, reproducible
 from tests.programs.pairs.virtual_loop import VirtualLoop
 
-pytestmark = pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")
-
 REPLAYS = pytest.mark.parametrize("inactivity_seconds", [0, 60])
 UNDONE = ["charge", "refund"]
 ledger: list[str] = []

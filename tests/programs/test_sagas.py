@@ -582,7 +582,6 @@ def check_seed(seed: int, outcomes: Counter[str]) -> None:
 
 @pytest.mark.slow(20)
 @pytest.mark.timeout(3_600)
-@pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")
 @short_and_long("seeds", 10, 300)
 def test_each_saga_is_complete_or_wholly_undone(seeds: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL, "holdfast")

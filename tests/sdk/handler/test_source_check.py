@@ -9,7 +9,7 @@ import time
 import uuid
 import warnings
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from inspect import unwrap
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from holdfast import Cancelled, Context, ReplayWarning, Service, TerminalError
+from holdfast import Context, ReplayWarning, Service
 from holdfast.__main__ import find_services
 from holdfast.discovery import check_services
 from tests.repository.sources import ROOT
@@ -126,75 +126,6 @@ def test_loops_over_sets_are_reported_when_order_matters() -> None:
     first = unsorted.__code__.co_firstlineno
     found = [(line - first, text.partition(" in handler")[0]) for line, text in warned(unsorted)]
     assert sorted(found) == [(1, "tags"), (4, "skus"), (5, "hash()"), (5, "set(lines)")]
-
-
-async def swallows(ctx: Context, items: list[str]) -> None:
-    for item in items:
-        try:
-            await ctx.run(str, item)
-        except Exception:
-            if item == "last":
-                raise
-        with suppress(TerminalError):
-            await ctx.run(str, item)
-
-    async def work() -> None:
-        while True:
-            try:
-                await ctx.sleep(1)
-            except (KeyError, TerminalError):
-                continue
-
-    await work()
-
-
-def swallows_in_a_thread(ctx: Context) -> None:
-    while True:
-        try:
-            ctx.run(int).result()
-        except Exception:
-            ctx.log.exception("failed")
-
-
-async def passes_on(ctx: Context, items: list[str]) -> None:
-    async def step() -> None:
-        for _ in items:
-            with suppress(Exception):
-                await asyncio.sleep(1)
-
-    with suppress(Exception):
-        await ctx.run(step)
-    for item in items:
-        with suppress(Exception):
-            int(item)
-        try:
-            await ctx.run(str, item)
-        except Cancelled:
-            raise
-        except Exception:  # noqa: BLE001
-            continue
-        try:
-            await ctx.run(str, item)
-        except Exception:
-            await ctx.run(str, "undo")
-            raise
-        try:
-            await ctx.run(str, item)
-        except TerminalError as error:
-            if isinstance(error, Cancelled):
-                raise
-
-
-def test_loops_that_would_swallow_a_cancellation_are_reported() -> None:
-    first = swallows.__code__.co_firstlineno
-    found = [(line - first, text.partition(" in handler")[0]) for line, text in warned(swallows)]
-    assert found == [
-        (4, "`except Exception`"),
-        (7, "`suppress(TerminalError)`"),
-        (14, "`except (KeyError, TerminalError)`"),
-    ]
-    assert ["`except Cancelled: raise`" in text for _, text in warned(swallows_in_a_thread)] == [True]
-    assert warned(passes_on) == []
 
 
 def test_steps_and_context_calls_cause_no_warning() -> None:

@@ -28,7 +28,6 @@ from tests.cluster.explaining import explain_in
 from tests.sdk.testing.step_tools import detail_of, pass_time
 from tests.waiting import until
 
-pytestmark = pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")
 REPLAYS = pytest.mark.parametrize("replay", ["never", "always"])
 KINDS = pytest.mark.parametrize("is_async", [True, False], ids=["async", "def"])
 SECONDS_MAX = 20
@@ -97,16 +96,13 @@ async def record(ctx: Context, what: str) -> None:
     await ctx.run(note, what)
 
 
-async def until_cancelled(ctx):
-    with suppress(Cancelled):
-        await ctx.signal("never", bool)
-
-
 @payments.handler
 async def confirm_late(ctx: Context) -> str:
-    await until_cancelled(ctx)
-    await ctx.sleep(60)
-    await ctx.run(note, "charge")
+    try:
+        await ctx.signal("never", bool)
+    except Cancelled:
+        await ctx.sleep(60)
+        await ctx.run(note, "charge")
     return "p-1"
 
 
@@ -121,17 +117,25 @@ async def release_late(ctx: Context) -> None:
 
 @payments.handler
 async def decline_late(ctx: Context) -> None:
-    await until_cancelled(ctx)
-    await ctx.sleep(120)
-    await ctx.run(note, "released")
+    try:
+        await ctx.signal("never", bool)
+    except Cancelled:
+        await ctx.sleep(120)
+        await ctx.run(note, "released")
     raise TerminalError("declined", code=402)
+
+
+async def clean_up_for_ever(ctx):
+    try:
+        await ctx.signal("never", bool)
+    except Cancelled:
+        ctx.send(record, "cancelled")
+        await clean_up_for_ever(ctx)
 
 
 @payments.handler
 async def hang(ctx: Context) -> None:
-    while True:
-        await until_cancelled(ctx)
-        ctx.send(record, "cancelled")
+    await clean_up_for_ever(ctx)
 
 
 @payments.handler(debounce="1h", per="all")
@@ -544,8 +548,10 @@ async def test_the_limit_ends_the_wait_of_a_cleanup_that_calls_the_key_of_its_ca
 
     @stock.handler
     async def reserve(ctx: Context) -> None:
-        await until_cancelled(ctx)
-        await ctx.call(close["o-1"])
+        try:
+            await ctx.signal("never", bool)
+        except Cancelled:
+            await ctx.call(close["o-1"])
 
     async with Engine([order, stock]) as engine:
         assert await seconds_to_end(engine, pay["o-1"]) == 300
@@ -572,9 +578,11 @@ async def test_why_names_the_wait_and_the_calls_that_are_left():
 
 async def test_the_timer_of_a_wait_that_has_ended_is_not_shown_and_wakes_nothing(caplog):
     async def code(ctx: Context) -> bool:
-        with suppress(Cancelled):
+        try:
             await ctx.call(release_late)
-        return await ctx.signal("go", bool)
+        except Cancelled:
+            return await ctx.signal("go", bool)
+        return False
 
     services, handler = served(code)
     async with Engine(services) as engine:

@@ -251,12 +251,11 @@ async def test_shielded_work_ends_before_the_invocation(engine: Engine, work: Bo
 
 async def test_a_second_cancellation_ends_the_tasks_that_outlive_the_handler(engine: Engine) -> None:
     async def stubborn(ctx: Context) -> None:
-        for _ in range(2):
-            try:
-                await ctx.sleep(100)
-            except Exception:  # noqa: BLE001 - as people do
-                await ctx.run(note, "swallowed")
-        await ctx.run(note, "finished")
+        try:
+            await ctx.sleep(100)
+        except Exception:  # noqa: BLE001 - as people do
+            await ctx.run(note, "swallowed")
+            await stubborn(ctx)
 
     async def body(ctx: Context) -> None:
         await asyncio.wait([asyncio.create_task(stubborn(ctx)), asyncio.shield(ctx.call(ship))])
@@ -265,11 +264,12 @@ async def test_a_second_cancellation_ends_the_tasks_that_outlive_the_handler(eng
     assert world == ["swallowed", "recalled"]
 
 
-async def test_a_handler_that_goes_on_can_be_cancelled_again(engine: Engine) -> None:
+async def test_a_handler_that_cleans_up_can_be_cancelled_again(engine: Engine) -> None:
     async def body(ctx: Context) -> None:
-        with pytest.raises(Cancelled):
+        try:
             await ctx.sleep(100)
-        await in_tolerant_gather(ctx)
+        except Cancelled:
+            await in_tolerant_gather(ctx)
 
     assert await outcome(engine, body, 5, 10) == "409 cancelled"
     assert world == ["undid a", "undid b"]
@@ -288,18 +288,18 @@ def warnings_of(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("handler", "option", "end", "is_logged"),
+    ("handler", "option", "if_given_up", "if_never_awaited"),
     [
-        (run, None, "shipped", True),
-        (run, False, "shipped", False),
-        (run, True, "recalled", False),
-        (run_strictly, None, "recalled", False),
-        (run_strictly, False, "shipped", False),
+        (run, None, "recalled", "shipped"),
+        (run, False, "shipped", "shipped"),
+        (run, True, "recalled", "recalled"),
+        (run_strictly, None, "recalled", "recalled"),
+        (run_strictly, False, "shipped", "shipped"),
     ],
 )
 @pytest.mark.parametrize("is_awaited", [True, False])
-async def test_an_abandoned_call_runs_on_unless_an_option_cancels_it(
-    engine: Engine, caplog: pytest.LogCaptureFixture, handler, option, end, is_logged, is_awaited
+async def test_only_a_call_that_is_given_up_is_cancelled_unless_an_option_decides(
+    engine: Engine, caplog: pytest.LogCaptureFixture, handler, option, if_given_up, if_never_awaited, is_awaited
 ) -> None:
     async def body(ctx: Context) -> None:
         call = ctx.options(cancel_abandoned=option).call(ship)
@@ -307,7 +307,8 @@ async def test_an_abandoned_call_runs_on_unless_an_option_cancels_it(
             await times_out(call)
 
     await outcome(engine, body, handler=handler)
-    assert world == [end]
+    assert world == [if_given_up if is_awaited else if_never_awaited]
+    is_logged = option is None and world == ["shipped"]
     assert ["call of shop/ship" in text for text in warnings_of(caplog)] == [True] * is_logged
 
 
@@ -480,7 +481,7 @@ async def test_a_saga_that_succeeds_leaves_its_calls_running(engine: Engine) -> 
     async def body(ctx: Context) -> None:
         async with saga(ctx):
             call = ctx.call(ship)
-        await times_out(call)
+        await times_out(asyncio.shield(call))
 
     await outcome(engine, body)
     assert world == ["shipped"]

@@ -13,15 +13,16 @@ jobs = Service("jobs")
 
 @jobs.handler
 async def count_cancellations(ctx: Context, takes_checkpoints: bool, count: int = 0) -> int:
-    while True:
+    async def wait(count: int) -> int:
         try:
             await ctx.sleep("1h")
         except Cancelled:
-            count += 1
-        else:
-            return count
-        if takes_checkpoints:
-            await ctx.checkpoint(True, count)
+            if takes_checkpoints:
+                await ctx.checkpoint(True, count + 1)
+            return await wait(count + 1)
+        return count
+
+    return await wait(count)
 
 
 @pytest.mark.parametrize("takes_checkpoints", [False, True])

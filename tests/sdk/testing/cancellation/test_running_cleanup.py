@@ -11,7 +11,6 @@ from holdfast._handler.journal.cancellation import Cancellation
 from holdfast.testing import Engine, _driver
 from tests.waiting import SECONDS_MAX, until
 
-pytestmark = pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")
 REPLAYS = pytest.mark.parametrize("replay", ["never", "always"])
 
 

@@ -98,9 +98,10 @@ def sold_out() -> TerminalError:
 
 async def test_a_second_cancellation_interrupts_a_cleanup_that_the_handler_no_longer_awaits(play: Play) -> None:
     async def body(ctx: Context) -> None:
-        with suppress(Cancelled):
+        try:
             await asyncio.gather(book(ctx, "a"), book(ctx, "b", undo_seconds=20))
-        await ctx.sleep(100)
+        except Cancelled:
+            await ctx.sleep(100)
 
     assert await play(body, 5, 10) == ["undid a", CANCELLED]
 
@@ -108,18 +109,20 @@ async def test_a_second_cancellation_interrupts_a_cleanup_that_the_handler_no_lo
 async def test_a_second_cancellation_spares_a_cleanup_that_was_shielded_since(play: Play) -> None:
     async def body(ctx: Context) -> None:
         slow = start(book(ctx, "b", undo_seconds=20))
-        with suppress(Cancelled):
+        try:
             await asyncio.gather(book(ctx, "a"), slow)
-        await asyncio.shield(slow)
+        except Cancelled:
+            await asyncio.shield(slow)
 
     assert await play(body, 5, 10) == ["undid a", "undid b", CANCELLED]
 
 
 async def test_a_shield_that_has_met_one_cancellation_does_not_protect_from_the_next(play: Play) -> None:
     async def body(ctx: Context) -> None:
-        with suppress(Cancelled):
+        try:
             await asyncio.shield(ctx.call(ship))
-        await ctx.sleep(500)
+        except Cancelled:
+            await ctx.sleep(500)
 
     assert await play(body, 5, 10) == [CANCELLED, "undid parcel"]
 
@@ -132,12 +135,13 @@ async def test_a_shield_that_meets_only_the_second_cancellation_lets_no_cancelle
     async def body(ctx: Context) -> None:
         async with saga(ctx) as steps:
             steps.undo(note, "refunded")
-            with suppress(Cancelled):
+            try:
                 await ctx.sleep(100)
-            task = start(finish(ctx, steps))
-            with suppress(Cancelled):
-                await asyncio.shield(task)
-            await task
+            except Cancelled:
+                task = start(finish(ctx, steps))
+                with suppress(Cancelled):
+                    await asyncio.shield(task)
+                await task
 
     assert await play(body, 5, 10) == ["refunded", CANCELLED]
 
@@ -146,10 +150,11 @@ async def test_the_error_of_a_cancelled_saga_names_a_commit_that_its_cleanup_has
     async def body(ctx: Context) -> None:
         try:
             async with saga(ctx):
-                with suppress(Cancelled):
+                try:
                     await ctx.sleep(100)
-                async with saga(ctx, undo_with_outer=False) as cleanup:
-                    await cleanup.commit(note, "notified")
+                except Cancelled:
+                    async with saga(ctx, undo_with_outer=False) as cleanup:
+                        await cleanup.commit(note, "notified")
         except Cancelled as error:
             await ctx.run(note, error.message)
 
@@ -303,10 +308,11 @@ async def test_such_a_call_is_spared_under_a_shield(play: Play) -> None:
 @pytest.mark.parametrize("in_main_task", [True, False])
 async def test_a_call_that_cleanup_code_leaves_running_is_not_cancelled(play: Play, in_main_task: bool) -> None:
     async def clean_up(ctx: Context) -> None:
-        with suppress(Cancelled):
+        try:
             await ctx.sleep(100)
-        ctx.call(ship)
-        await ctx.sleep(5)
+        except Cancelled:
+            ctx.call(ship)
+            await ctx.sleep(5)
 
     async def body(ctx: Context) -> None:
         start(book(ctx, "a"))
@@ -357,9 +363,10 @@ async def test_it_spares_the_call_of_an_undo(play: Play) -> None:
 
 async def test_it_ends_the_wait_for_a_call_that_cleanup_code_has_shielded(play: Play) -> None:
     async def task(ctx: Context) -> None:
-        with suppress(Cancelled):
+        try:
             await ctx.sleep(100)
-        await asyncio.shield(ctx.call(ship))
+        except Cancelled:
+            await asyncio.shield(ctx.call(ship))
 
     async def body(ctx: Context) -> None:
         await asyncio.wait([start(task(ctx))])

@@ -431,12 +431,16 @@ async def test_a_cancellation_also_ends_a_cancel_on_that_is_issued_before_the_ha
         if stage == 0:
             ctx.cancel(ctx.id)  # It arrives too late for this journal, and before the first command of the next.
             return await ctx.checkpoint(1)
-        if stage == 1:
-            with suppress(Cancelled):
-                await ctx.cancel_on(stop["k"])
-                await ctx.sleep("1d")
-            if asks_again == "after a checkpoint":
-                return await ctx.checkpoint(2)
+        if stage == 2:
+            return await clean_up(ctx)
+        try:
+            await ctx.cancel_on(stop["k"])
+            await ctx.sleep("1d")
+        except Cancelled:
+            return await (ctx.checkpoint(2) if asks_again == "after a checkpoint" else clean_up(ctx))
+        return "slept"
+
+    async def clean_up(ctx: Context) -> str:
         try:
             if asks_again != "never":
                 await ctx.cancel_on(stop["k"])

@@ -13,7 +13,6 @@ from tests.sdk.testing.recordings import app
 from tests.sdk.testing.sagas.test_commit import REPLAYS, _new_world, cancel_at, do, outcome, outcome_of, ship, world
 
 __all__ = ["_new_world"]
-pytestmark = pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")
 
 UNDONE = ["charge 1", "charge 2", "refund 2", "refund 1"]
 
@@ -34,7 +33,17 @@ async def fallback(ctx, steps):
 async def suppressed(ctx, steps):
     with suppress(Exception):
         await charge(ctx, steps, 1)
-    await charge(ctx, steps, 2)
+
+
+def in_the_clause(finish):
+    async def pay(ctx, steps):
+        try:
+            await charge(ctx, steps, 1)
+        except TerminalError:
+            await charge(ctx, steps, 2)
+            await finish(ctx, steps)
+
+    return pay
 
 
 async def in_a_task(ctx, steps):
@@ -92,14 +101,18 @@ def order(*parts):
 
 
 def blocking(commits):
+    def pay(ctx, steps, card):
+        steps.undo(do, f"refund {card}")
+        ctx.run(do, f"charge {card}").result()
+        ctx.sleep(0).result()
+
     def code(ctx: Context) -> str:
         try:
             with saga(ctx) as steps:
-                for card in 1, 2:
-                    steps.undo(do, f"refund {card}")
-                    with suppress(TerminalError):
-                        ctx.run(do, f"charge {card}").result()
-                        ctx.sleep(0).result()
+                try:
+                    pay(ctx, steps, 1)
+                except TerminalError:
+                    pay(ctx, steps, 2)
                 for _ in range(commits):
                     with suppress(Exception):
                         steps.commit(ship).result()
@@ -115,13 +128,14 @@ def blocking(commits):
 PROGRAMS = {
     **{
         f"{pay.__name__}-{finish.__name__}": order(pay, finish)
-        for pay in (fallback, suppressed, in_a_task, in_a_group, in_an_inner_saga)
+        for pay in (fallback, in_a_task, in_a_group, in_an_inner_saga)
         for finish in (commit, end)
     },
     **{
         finish.__name__: order(fallback, finish)
         for finish in (commit_of_an_inner_saga, commit_under_a_new_shield, commit_until_it_succeeds)
     },
+    "commit_in_the_clause": order(in_the_clause(commit)),
     **{f"def-{commits}": blocking(commits) for commits in (0, 1, 100)},
 }
 
@@ -152,11 +166,21 @@ async def test_a_declined_card_still_has_its_fallback():
     assert world.ledger == ["charge 2", "ship"]
 
 
-async def test_cleanup_after_the_clause_runs():
+@REPLAYS
+@pytest.mark.parametrize("finish", [commit, end])
+async def test_a_saga_that_suppresses_its_cancellation_is_undone(finish, replay):
+    error = await outcome(order(suppressed, finish), "charge 1", replay=replay)
+    assert world.ledger == ["charge 1", "refund 1"]
+    assert (error.code, error.message) == (409, "the handler got Cancelled")
+
+
+async def test_cleanup_in_the_clause_runs_and_work_after_it_does_not():
     async def clean_up(ctx, steps):
-        with suppress(Cancelled):
+        try:
             await charge(ctx, steps, 1)
-        await ctx.run(do, "apologize")
+        except Cancelled:
+            await ctx.run(do, "apologize")
+        await ctx.run(do, "advertise")
 
     assert (await outcome(order(clean_up), "charge 1")).code == 409
     assert world.ledger == ["charge 1", "apologize", "refund 1"]
@@ -174,10 +198,11 @@ async def test_sagas_that_are_opened_during_cleanup_succeed(replay):
                 await charge(ctx, inner, "fee")
 
     async def code(ctx: Context) -> None:
-        with suppress(TerminalError):
+        try:
             await order(clean_up)(ctx)
-        async with saga(ctx) as later:
-            await later.commit(do, "close")
+        except TerminalError:
+            async with saga(ctx) as later:
+                await later.commit(do, "close")
 
     assert await outcome(code, "charge 1", replay=replay) is None
     assert world.ledger == ["charge 1", "apologize", "charge fee", "refund fee", "refund 1", "close"]
@@ -185,9 +210,11 @@ async def test_sagas_that_are_opened_during_cleanup_succeed(replay):
 
 async def test_a_second_cancellation_reaches_a_saga_of_the_cleanup():
     async def code(ctx: Context) -> str:
-        with suppress(Cancelled):
+        try:
             await ctx.sleep("1d")
-        return await order(fallback, commit)(ctx)
+        except Cancelled:
+            return await order(fallback, commit)(ctx)
+        return "slept"
 
     world.stops_at = "charge 1"
     async with Engine([app(code)]) as engine:

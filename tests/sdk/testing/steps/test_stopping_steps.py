@@ -27,7 +27,6 @@ from holdfast_proto.names.identifiers import decode_invocation_id
 from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import until
 
-pytestmark = pytest.mark.filterwarnings("ignore::holdfast.ReplayWarning")
 REPLAYS = pytest.mark.parametrize("replay", ["never", "always"])
 SECONDS_MAX = 20
 

@@ -166,7 +166,6 @@ async def test_input_that_new_code_rejects_waits_for_corrected_code() -> None:
         assert await run.result() == "Hello Ada"
 
 
-@pytest.mark.filterwarnings("ignore:`except TerminalError` in handler:holdfast.ReplayWarning")
 async def test_invalid_signal_or_awakeable_value_is_a_catchable_error() -> None:
     """The value can never be corrected, so it must not block the invocation and its object's key."""
     service = Service("door")

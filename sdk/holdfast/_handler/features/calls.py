@@ -214,6 +214,8 @@ class Calls(msgspec.Struct, eq=False):
         if block is not None:
             block.claim_undo()
         call = OpenCall(self._open, path, future, invocation_id, task, block, cancel_abandoned)
+        if message.idempotency_key:
+            self._open.share(call, (path, message.key, message.idempotency_key))
         journal.completions.wait(id_number, CalleeId(journal, call))
         journal.completions.wait(number, call)
         self._open.add(call)

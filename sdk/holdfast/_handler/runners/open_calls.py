@@ -3,7 +3,8 @@
 A call is *given up* when the handler cancels its future, as a timeout or a failed task group does. The callee is then
 cancelled when the handler next waits or ends, but not if the attempt fails first: its retry may want the result. If
 the handler merely ends without the result, the callee runs on, with a warning. ``cancel_abandoned`` decides both cases
-instead. A cancellation of this invocation is always passed on to the callees.
+instead. A cancellation of this invocation is always passed on to the callees. Of the calls that share a callee through
+an idempotency key, only the last to be given up cancels it, so that the handler can repeat a call after a timeout.
 
 Cancelling a callee takes its id, which the node sends right after the call. Until then the request waits here. The
 order of the commands therefore depends only on the journal, and is the same on replay.
@@ -29,6 +30,9 @@ from holdfast_proto.journal.framing import SIGNAL_CANCEL, MessageType
 
 logger = SdkLogger()
 
+SharedWork = tuple[str, str, str]
+"""A handler's path, the key of its object, and an idempotency key."""
+
 
 class OpenCall(msgspec.Struct, eq=False):
     """A call, as the `Waiter` for its result. It outlives its future, which the handler may cancel."""
@@ -50,6 +54,8 @@ class OpenCall(msgspec.Struct, eq=False):
     """Whether the callee was cancelled, or will be when its id arrives."""
     ended: DurableFuture[None] | None = None
     """Completed when the result arrives, if something other than its future waits for that."""
+    work: SharedWork | None = None
+    """None without an idempotency key."""
 
     @property
     def awaited(self) -> bool:
@@ -100,14 +106,25 @@ class OpenCalls(msgspec.Struct, eq=False):
     """Those that `cancel_given_up` has yet to cancel."""
     blocks: Sequence[Block] | None = None
     """The open blocks of all tasks, as the feature that opens them lists them; None until the handler enters one."""
+    _sharing: dict[SharedWork, set[OpenCall]] | None = None
 
     def add(self, call: OpenCall) -> None:
         self.calls[call] = None
         call.future.on_cancel = call.abandon
 
+    def share(self, call: OpenCall, work: SharedWork) -> None:
+        if self._sharing is None:
+            self._sharing = {}
+        call.work = work
+        self._sharing.setdefault(work, set()).add(call)
+
     def remove(self, call: OpenCall) -> None:
         self.calls.pop(call, None)
         call.future.on_cancel = None
+        if call.work is not None and self._sharing and (others := self._sharing.get(call.work)):
+            others.discard(call)
+            if not others:
+                del self._sharing[call.work]
 
     def cancel_blocks(self, blocks: Iterable[Block]) -> None:
         """Note that a cancellation of this invocation has reached these blocks."""
@@ -157,7 +174,13 @@ class OpenCalls(msgspec.Struct, eq=False):
     def cancel_given_up(self) -> None:
         calls, self.given_up = self.given_up, None
         for call in calls or ():
-            self.cancel(call)
+            if not self._is_left_to_another(call):
+                self.cancel(call)
+
+    def _is_left_to_another(self, call: OpenCall) -> bool:
+        """Return whether another call of the same callee still wants its result, or has cancelled it already."""
+        calls = self._sharing.get(call.work, ()) if call.work is not None and self._sharing else ()
+        return any(each.is_cancelled or not each.future.done() for each in calls)
 
     def abandon_all(self) -> None:
         """Abandon the calls of a handler that ends, or continues from a checkpoint."""

@@ -330,18 +330,24 @@ async def test_an_event_is_kept_for_its_retention() -> None:
 @pytest.mark.parametrize("is_async", [True, False])
 async def test_a_wait_that_times_out_or_is_cancelled_is_deleted_at_once(replay: Any, is_async: bool) -> None:
     async def wait(ctx: Context) -> None:
-        for timeout in (10, None):
-            with suppress(EventTimeout, Cancelled):
-                await ctx.wait_for(tick["k"], timeout=timeout)
+        with suppress(EventTimeout):
+            await ctx.wait_for(tick["k"], timeout=10)
+        await ctx.sleep(10)
+        try:
+            await ctx.wait_for(tick["k"])
+        except Cancelled:
             await ctx.sleep(10)
-        _left_open = ctx.wait_for(tick["k"], timeout="9d")
+            _left_open = ctx.wait_for(tick["k"], timeout="9d")
 
     def wait_in_thread(ctx: Context) -> None:
-        for timeout in (10, None):
-            with suppress(EventTimeout, Cancelled):
-                ctx.wait_for(tick["k"], timeout=timeout).result()
+        with suppress(EventTimeout):
+            ctx.wait_for(tick["k"], timeout=10).result()
+        ctx.sleep(10).result()
+        try:
+            ctx.wait_for(tick["k"]).result()
+        except Cancelled:
             ctx.sleep(10).result()
-        _left_open = ctx.wait_for(tick["k"], timeout="9d")
+            _left_open = ctx.wait_for(tick["k"], timeout="9d")
 
     app, handler = served(wait if is_async else wait_in_thread)
     async with Engine([app], replay=replay) as engine:

@@ -174,7 +174,6 @@ async def test_the_permit_passes_on_however_the_holder_ends(engine: Engine, how:
 
 @pool.handler
 async def impatient(ctx: Context, how: str) -> int:
-    code = 0
     try:
         async with (
             asyncio.timeout(60 if how == "asyncio" else None),
@@ -182,11 +181,11 @@ async def impatient(ctx: Context, how: str) -> int:
         ):
             return 200
     except (PermitTimeout, Cancelled) as error:
-        code = error.code
+        await ctx.sleep("30d")
+        return error.code
     except TimeoutError:
-        code = 408
-    await ctx.sleep("30d")
-    return code
+        await ctx.sleep("30d")
+        return 408
 
 
 @pytest.mark.parametrize("how", ["option", "zero", "asyncio", "cancel", "kill"])
@@ -354,7 +353,8 @@ async def slow_undo(ctx: Context) -> None:
         await ctx.sleep("1h")
     except Cancelled:
         await ctx.sleep("1h")
-    await ctx.run(note, "callee")
+    finally:
+        await ctx.run(note, "callee")
 
 
 @pool.handler

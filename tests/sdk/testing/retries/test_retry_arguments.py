@@ -133,17 +133,18 @@ def test_a_default_is_protected_like_an_argument(house: Warehouse, binding: str)
     assert house.run(body) == [(0, "work"), (0, 250), (20, 250)]
 
 
-def test_a_default_is_not_used_again_because_of_a_given_up_step(house: Warehouse) -> None:
+@pytest.mark.parametrize(("runs_on", "second"), [(True, 90), (False, 30)])
+def test_a_default_is_not_used_again_because_of_a_given_up_step(house: Warehouse, runs_on: bool, second: int) -> None:
     async def body(ctx: Context) -> None:
         async def load(amounts: list[int] = [2500]) -> None:  # noqa: B006
             await house.load(amounts)
 
         loaded = ctx.run(load)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(ctx.run(house.work, 1000), 30)
+            await asyncio.wait_for(ctx.step(at_most_once=runs_on)(house.work, 1000), 30)
         await loaded
 
-    assert house.run(body, seconds=100) == [(0, 250), (0, "work"), (90, 250)]
+    assert house.run(body, seconds=100) == [(0, 250), (0, "work"), (second, 250)]
 
 
 def test_a_large_default_does_not_keep_an_argument_from_being_compared(house: Warehouse) -> None:

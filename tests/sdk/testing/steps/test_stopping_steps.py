@@ -513,7 +513,12 @@ async def test_the_cancellation_follows_the_cleanup_at_any_wait(work, replay):
             await ctx.call(dispatch, "told")
             raise
 
-    assert await cancelled(code, replay) == 409
+    services, handler = served(code)
+    async with Engine(services, replay=replay) as engine:
+        run = await stop(engine, handler)
+        bank.answers.set()
+        assert await outcome_of(run) == 409
+        await engine.settle()  # The run does not wait for what it has sent.
     assert sorted(bank.ledger) == ["charge", "return", "told", "unplug"]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.steps.ledger import Entry, Ledger
-from tests.system.steps.programs import DEFAULTS, NEXT, PASSED, TIMEOUT_SECONDS, Program, Step
+from tests.system.steps.programs import DEFAULTS, NEXT, PASSED, TIMEOUT_SECONDS, Program, Stage, Step
 from tests.system.steps.running import run_programs
 
 RETRY_WAIT_SECONDS = 60.0
@@ -114,12 +114,31 @@ def _arguments(program: Program, ledger: Ledger) -> Faults:
         yield "arguments", f"{step} read {wrong.value} instead of {PASSED}"
 
 
+def _is_interrupted(program: Program, stage: Stage) -> bool:
+    return stage.gives_up and stage.steps[0].is_async and not program.is_saga
+
+
+def _interrupted(program: Program, ledger: Ledger) -> Faults:
+    """Outside a saga, a given-up coroutine has ended before a later step begins."""
+    for number, stage in enumerate(program.stages):
+        if not _is_interrupted(program, stage):
+            continue
+        later = {step.name for each in program.stages[number + 1 :] for step in each.steps}
+        step, running = stage.steps[0], 0
+        for entry in ledger.entries:
+            if entry.step == step.name:
+                running += (entry.event == "began") - (entry.event == "ended")
+            elif running and entry.event == "began" and entry.step in later:
+                yield "given up", f"{entry.step} began beside {step}"
+                break
+
+
 def _given_up(program: Program, ledger: Ledger) -> Faults:
-    """A given-up step goes on while the handler runs, unless it has delayed a retry for a minute."""
+    """Any other given-up step goes on while the handler runs, unless it has delayed a retry for a minute."""
     required = {step.name for step in _required_steps(program)}
     entries = list(itertools.takewhile(lambda each: each.event != "cancel", ledger.entries))
     last = max((each.seconds for each in entries if each.event == "began" and each.step in required), default=0)
-    for step in (stage.steps[0] for stage in program.stages if stage.gives_up):
+    for step in (stage.steps[0] for stage in program.stages if stage.gives_up and not _is_interrupted(program, stage)):
         for cut in ledger.find("cancelled", step.name):
             if cut.seconds < last and not _has_waited(ledger.find("issued", step.name)[0], cut, RETRY_WAIT_SECONDS):
                 yield "given up", f"{step} was interrupted early"
@@ -176,6 +195,12 @@ def faults_of(program: Program, ledger: Ledger) -> Faults:
         yield from check(program, ledger)
 
 
+def _current_faults(program: Program, ledger: Ledger) -> Faults:
+    """Also check what the previous release did not promise."""
+    yield from faults_of(program, ledger)
+    yield from _interrupted(program, ledger)
+
+
 def _summary(program: Program, ledger: Ledger) -> dict[str, object]:
     """Return the part of a ledger that does not depend on timing."""
     summary: dict[str, object] = {"the outcome": ledger.outcome}
@@ -212,7 +237,7 @@ def search(directory: Path, programs: list[Program], subject: str | None = None)
         ]
     findings = []
     for program, engine, worker, earlier in zip(programs, *(run.result() for run in runs), strict=True):
-        findings += [Finding(program, "engine", *fault) for fault in faults_of(program, engine)]
-        faults = (*faults_of(program, worker), *_replays(program, worker), *changes(program, earlier, worker))
+        findings += [Finding(program, "engine", *fault) for fault in _current_faults(program, engine)]
+        faults = (*_current_faults(program, worker), *_replays(program, worker), *changes(program, earlier, worker))
         findings += [Finding(program, "worker", *fault) for fault in faults]
     return findings

@@ -111,16 +111,21 @@ async def undoing(ctx: Context, who: str) -> None:
         raise TerminalError("sold out", code=410)
 
 
-async def gather_until_cancelled(ctx: Context, who: str) -> str:
+async def gather_until_cancelled(ctx: Context, who: str, takes_checkpoint: bool = False) -> str:
     """Under rules 0 `gather` returns the cancellation, and under later ones it raises it."""
+
+    async def clean_up(how: str) -> str:
+        await ctx.run(effect, who, how, ctx.id)
+        await ctx.signal("go", str)
+        if takes_checkpoint:
+            await ctx.checkpoint(who, True)
+        return how
+
     try:
         await asyncio.gather(ctx.call(wait, who, ctx.id), return_exceptions=True)
-        how = "returned"
     except Cancelled:
-        how = "raised"
-    await ctx.run(effect, who, how, ctx.id)
-    await ctx.signal("go", str)
-    return how
+        return await clean_up("raised")
+    return await clean_up("returned")
 
 
 @shop.handler

@@ -68,10 +68,7 @@ async def tell(ctx: Context, who: str, is_continued: bool) -> None:
 @jobs.handler
 async def renewed(ctx: Context, who: str, is_continued: bool) -> str:
     """After its checkpoint, it runs under today's rules."""
-    how = await gather_until_cancelled(ctx, who)
-    if not is_continued:
-        await ctx.checkpoint(who, True)
-    return how
+    return await gather_until_cancelled(ctx, who, takes_checkpoint=not is_continued)
 
 
 def burst(work: Round) -> list[int]:

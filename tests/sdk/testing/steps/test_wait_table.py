@@ -59,6 +59,11 @@ async def refuse():
     raise TerminalError("no")
 
 
+def lasting(ctx):
+    """Return a ``ctx.run`` whose coroutines go on when the handler gives them up, as threads do."""
+    return ctx.step(at_most_once=True)
+
+
 async def give_up(step):
     with suppress(TimeoutError):
         await asyncio.wait_for(step, 0.1)
@@ -112,7 +117,7 @@ IS_OVER = {
 def beside_a_step(demand, then):
     async def body(ctx):
         async with saga(ctx) if demand == "saga" else nullcontext():
-            step = ctx.run(stubborn)
+            step = (lasting(ctx) if demand == "given up" else ctx.run)(stubborn)
             await (ctx.sleep(0.1) if demand == "wanted" else give_up(step))
             await then(ctx)
 
@@ -183,7 +188,7 @@ def test_a_handler_stands_still_while_its_pause_waits_only_for_a_given_up_step(t
 
 def test_a_cancellation_reaches_a_handler_while_the_cluster_pauses(tmp_path):
     async def body(ctx):
-        await give_up(ctx.run(asyncio.sleep, LONG))
+        await give_up(lasting(ctx)(asyncio.sleep, LONG))
         await ctx.signal("never", bool)
 
     async def act(rig, sent, _):
@@ -206,7 +211,7 @@ def test_a_saga_that_has_ended_no_longer_needs_its_step(tmp_path):
 
 def test_a_given_up_step_goes_on_while_a_wanted_one_delays_the_retry_anyway(tmp_path):
     async def body(ctx):
-        await give_up(ctx.run(stubborn))
+        await give_up(lasting(ctx)(stubborn))
         await asyncio.gather(ctx.run(fail, []), ctx.run(asyncio.sleep, 100))
 
     assert first_attempt(tmp_path, body) == 160
@@ -214,7 +219,7 @@ def test_a_given_up_step_goes_on_while_a_wanted_one_delays_the_retry_anyway(tmp_
 
 def test_a_given_up_step_goes_on_if_the_retry_is_given_up_too(tmp_path):
     async def body(ctx):
-        await give_up(ctx.run(stubborn))
+        await give_up(lasting(ctx)(stubborn))
         with suppress(TimeoutError):
             await asyncio.wait_for(ctx.run(fail, []), 10)
         await ctx.sleep(90)
@@ -229,7 +234,7 @@ def test_a_loop_that_keeps_giving_up_steps_does_not_extend_the_wait(tmp_path, ha
         ctx.run(fail, [] if has_data else None)
         while True:
             with suppress(TimeoutError):
-                await asyncio.wait_for(ctx.run(stubborn), 2)
+                await asyncio.wait_for(lasting(ctx)(stubborn), 2)
 
     assert first_attempt(tmp_path, body) == 60
 
@@ -398,7 +403,7 @@ def test_a_dropped_step_passes_its_permit_on_when_it_has_ended(tmp_path, guard, 
     async def job(ctx: Context) -> None:
         if guard == "hold":
             async with ctx.hold(one):
-                await give_up(ctx.run(asyncio.sleep, LONG))
+                await give_up(lasting(ctx)(asyncio.sleep, LONG))
         else:
             await give_up(ctx.step(limit=one)(rigs[0].threads.sleep, LONG))
         await ctx.run(fail)

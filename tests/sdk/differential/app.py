@@ -13,7 +13,6 @@ SECOND = 0.002
 traces: defaultdict[int, Trace] = defaultdict(lambda: Trace(int))
 SERVICE = service_for(
     traces,
-    {"cancel_abandoned": True},
     QuickCallees,
     second=SECOND,
     inactivity_timeout=0 if "REPLAY" in os.environ else 600,

@@ -9,9 +9,12 @@ A real node's clock can't be moved, so `draw_untimed_case` draws programs whose 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from enum import Enum
 from random import Random
 from typing import Any, Protocol
 
@@ -22,8 +25,24 @@ CANCELLATIONS = (asyncio.CancelledError, Cancelled)
 DEPTH_MAX = 3
 DURATION_SECONDS_MAX = 100_000
 NEVER_SECONDS = 10**9
+CLEANUP_ITERATIONS = 30
+"""How long the ``finally`` of an interrupted step takes: no time, but enough for a later step to overtake it."""
+OF_CALLEE = "e"
+"""Ends the name of the `work` of a callee."""
 TENANT: ContextVar[str] = ContextVar("tenant")
 """Each event includes its value. Nothing sets it at first, as in an app whose handlers start without variables."""
+
+
+class Obstacle(Enum):
+    """Why a case is not compared. All but the first are deliberate differences; see docs/handlers/basics.md."""
+
+    TIE = "two timers are due at once, so either order is right"
+    FAILED_GROUP = "a task group fails after the cancellation: asyncio drops the cancellation, Holdfast adds it"
+    TAKEN_FOR_TIMEOUT = "asyncio loses the cancellation in a timeout that has expired and was survived"
+    BACKGROUND_WORK = "the cancellation also stops the steps and calls that asyncio would not pass it on to"
+    CLEANUP_UNDER_WAY = "the cancellation spares the steps and calls that cleanup has begun"
+    REFUSED_IN_SHIELD = "a shield turns the refusal of its task into a plain CancelledError"
+    IGNORED = "a task that goes on after a refusal gets an error that `except Cancelled` does not catch"
 
 
 @dataclass
@@ -42,23 +61,21 @@ class Trace:
     end_s: int | None = None
     starts: int = 0
     """How often the main handler has started."""
-    has_tie: bool = False
-    """Two timers were due at once, so that either order is right."""
-    has_failed_group_after_cancel: bool = False
-    """A deliberate difference, see docs/handlers/basics.md."""
-    has_call_past_cancel: bool = False
-    """Another one: the first cancellation stops a call also if asyncio would not pass it on to that."""
-    has_cancel_taken_for_timeout: bool = False
-    """asyncio lost the cancellation in a timeout that had expired and been survived. Holdfast passes it on."""
-
-    @property
-    def is_comparable(self) -> bool:
-        is_deliberate = self.has_failed_group_after_cancel or self.has_call_past_cancel
-        return not (self.has_tie or is_deliberate or self.has_cancel_taken_for_timeout)
+    obstacles: set[Obstacle] = field(default_factory=set)
+    """Why the run on asyncio says nothing about Holdfast."""
+    leaves_tasks: bool = False
+    """Whether tasks outlive the main one on asyncio."""
+    _gates: defaultdict[str, asyncio.Event] = field(default_factory=lambda: defaultdict(asyncio.Event))
 
     def note(self, event: str) -> None:
         tenant = TENANT.get(None)
         self.events.setdefault(event if tenant is None else f"{event} for {tenant}", self.now_s())
+        if event.startswith("work "):
+            self._gates[event].set()
+
+    async def wait_for(self, events: Sequence[str]) -> None:
+        for event in events:
+            await self._gates[event].wait()
 
     def until_end(self) -> list[tuple[int, str]]:
         assert self.end_s is not None, "the program has ended"
@@ -81,6 +98,12 @@ class World(Protocol):
 
     def step(self, name: str, fails: bool) -> Awaitable[Any]: ...
 
+    def work(self, name: str, seconds: int) -> Awaitable[Any]:
+        """Run `work` as a step."""
+
+    def until(self, events: Sequence[str]) -> Awaitable[Any]:
+        """Run a step that ends after these events of `work`."""
+
     def call(self, program: Program) -> asyncio.Future[Any]:
         """Run a program elsewhere. Cancelling the future cancels it, without waiting for it."""
 
@@ -93,6 +116,31 @@ def begin_step(trace: Trace, name: str, fails: bool) -> str:
     if fails:
         raise TerminalError(f"{name} failed")
     return name
+
+
+async def work(trace: Trace, name: str, sleep: Callable[[], Awaitable[Any]]) -> str:
+    """A step that takes time, and has an effect at its beginning, at its end and in its ``finally``."""
+    is_repeated = any(event.startswith(f"work {name} began") for event in trace.events)
+    trace.note(f"work {name} began again" if is_repeated else f"work {name} began")
+    try:
+        await sleep()
+        trace.note(f"work {name} finished")
+        return name
+    except asyncio.CancelledError:
+        trace.note(f"work {name} interrupted")
+        for _ in range(CLEANUP_ITERATIONS):
+            await asyncio.sleep(0)
+        raise
+    finally:
+        trace.note(f"work {name} left")
+
+
+def works_of(program: Program) -> Iterator[str]:
+    kind, name, _, *parts = program
+    if kind in ("busy", "errand"):
+        yield name if kind == "busy" else f"{name}{OF_CALLEE}"
+    for part in parts:
+        yield from works_of(part)
 
 
 def describe(error: BaseException) -> str:
@@ -140,8 +188,19 @@ class Interpreter:
             self._trace.note(event)
 
     def _start(self, program: Program) -> asyncio.Future[Any]:
-        """Start a part. A pause is a bare future rather than a task, as in ``gather(ctx.sleep(1), ...)``."""
-        return self._world.sleep(program[2]) if program[0] == "pause" else asyncio.create_task(self.run(program))
+        """Start a part. Some are bare futures rather than tasks, as in ``gather(ctx.sleep(1), ...)``."""
+        match program:
+            case ["pause", _, seconds]:
+                return self._world.sleep(seconds)
+            case ["busy", name, seconds] if seconds % 2:
+                return asyncio.ensure_future(self._world.work(name, seconds))
+            case ["errand", name, seconds] if seconds % 2:
+                return self._world.call(["busy", f"{name}{OF_CALLEE}", seconds])
+        return asyncio.create_task(self.run(program))
+
+    async def _as_cleanup(self, cleanup: Callable[[], Awaitable[Any]]) -> Any:
+        """All work in ``except`` and ``finally`` passes through here, so that asyncio's side can tell it apart."""
+        return await cleanup()
 
     # ---------------------------------------------------------------- leaves
 
@@ -158,6 +217,12 @@ class Interpreter:
 
     async def call(self, name: str, seconds: int) -> None:
         await self._world.call(["clean_up", f"{name}c", seconds // 3 + 1, ["step", f"{name}s", seconds]])
+
+    async def busy(self, name: str, seconds: int) -> Any:
+        return await self._world.work(name, seconds)
+
+    async def errand(self, name: str, seconds: int) -> None:
+        await self._world.call(["busy", f"{name}{OF_CALLEE}", seconds])
 
     async def receive(self, name: str, seconds: int) -> list[str | None]:
         return [await self._world.receive(seconds) for _ in range(2)]
@@ -185,7 +250,8 @@ class Interpreter:
             async with asyncio.timeout(seconds * self._world.second):
                 return await self.run(part)
         except TimeoutError:
-            self._trace.has_cancel_taken_for_timeout |= self._trace.now_s() in self._cancel_s
+            if self._trace.now_s() in self._cancel_s:
+                self._trace.obstacles.add(Obstacle.TAKEN_FOR_TIMEOUT)
             raise
 
     async def wait_for(self, name: str, seconds: int, part: Program) -> Any:
@@ -198,7 +264,7 @@ class Interpreter:
         try:
             return await self.run(part)
         except CANCELLATIONS:
-            await self.step(f"{name}u", seconds)
+            await self._as_cleanup(lambda: self.step(f"{name}u", seconds))
             raise
 
     async def tolerate(self, name: str, seconds: int, part: Program) -> Any:
@@ -217,7 +283,69 @@ class Interpreter:
             assert task is not None
             while task.uncancel():
                 pass
-            return await self.step(f"{name}u", seconds)
+            return await self._as_cleanup(lambda: self.step(f"{name}u", seconds))
+
+    async def fall_back(self, name: str, seconds: int, part: Program) -> Any:
+        """Give up on the part, and begin another step at once."""
+        try:
+            return await (self.timeout if seconds % 2 else self.wait_for)(name, seconds, part)
+        except TimeoutError:
+            pass
+        return await self._world.work(f"{name}f", seconds // 3 + 1)
+
+    async def linger(self, name: str, seconds: int, part: Program) -> Any:
+        """Stay for long enough that the work which the part has left behind shows its effects."""
+        try:
+            return await self.run(part)
+        finally:
+            await self._as_cleanup(lambda: self._world.sleep(seconds))
+
+    async def interrupt(self, name: str, seconds: int, part: Program) -> Any:
+        """Stop an endless part once its steps run, in one of six ways, and wait until they have ended."""
+        future, way = self._start(part), seconds % 6
+
+        async def join() -> Any:
+            return await future
+
+        await self._world.until([f"work {each} began" for each in works_of(part)])
+        if way == 0:
+            future.cancel()
+        elif way == 1:
+            self._world.cancel()
+        elif way == 2:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.shield(future), self._world.second)
+            await self._world.step(f"{name}k", fails=False)
+            future.cancel()
+        try:
+            if way == 3:
+                await asyncio.wait_for(future, self._world.second)
+            elif way == 4:
+                async with asyncio.timeout(self._world.second):
+                    await future
+            elif way == 5:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(join())
+                    group.create_task(self.failure(f"{name}f", 1))
+            else:
+                await (future if way == 1 else asyncio.wait([future]))
+        finally:
+            await self._as_cleanup(lambda: self._world.until([f"work {each} left" for each in works_of(part)]))
+
+    # ---------------------------------------------------------------- around a part and its cleanup
+
+    async def rescue(self, name: str, seconds: int, part: Program, cleanup: Program) -> Any:
+        try:
+            return await self.run(part)
+        except CANCELLATIONS:
+            await self._as_cleanup(lambda: self.run(cleanup))
+            raise
+
+    async def ensure(self, name: str, seconds: int, part: Program, cleanup: Program) -> Any:
+        try:
+            return await self.run(part)
+        finally:
+            await self._as_cleanup(lambda: self.run(cleanup))
 
     # ---------------------------------------------------------------- around several
 
@@ -258,8 +386,8 @@ class Interpreter:
                 if seconds % 2:
                     await self.run(parts[0])
         except BaseExceptionGroup:
-            is_cancelled = any(at_s <= self._trace.now_s() for at_s in self._cancel_s)
-            self._trace.has_failed_group_after_cancel |= is_cancelled and not self._is_silent
+            if any(at_s <= self._trace.now_s() for at_s in self._cancel_s) and not self._is_silent:
+                self._trace.obstacles.add(Obstacle.FAILED_GROUP)
             raise
 
     async def queue(self, name: str, seconds: int, *parts: Program) -> list[Any]:
@@ -294,6 +422,17 @@ AROUND_SEVERAL = ("sequence", "gather", "gather_all", "wait", "race", "as_comple
 KINDS = (*LEAVES, *AROUND_ONE, *AROUND_SEVERAL)
 """The kinds that also run on earlier releases, which lost context variables."""
 KINDS_WITH_VARIABLES = (*KINDS, "switch", "switch", "tenant", "tenant")
+RUNNING_KINDS = (
+    "busy", "busy", "busy", "busy", "errand", "errand", "failure", "failure", "pause",
+    "timeout", "wait_for", "fall_back", "fall_back", "shield", "shield", "tolerate", "survive", "rescue", "rescue",
+    "ensure", "sequence", "gather", "gather", "gather_all", "race", "race", "group", "group", "group", "wait", "lock",
+)  # fmt: skip
+"""Their steps and calls take time, so timeouts and cancellations meet them while they run."""
+PART_COUNTS = {
+    **dict.fromkeys((*LEAVES, "switch", "busy", "errand"), 0),
+    **dict.fromkeys((*AROUND_ONE, "tenant", "fall_back"), 1),
+    **dict.fromkeys(("rescue", "ensure"), 2),
+}
 UNTIMED = (
     "sequence", "sequence", "gather", "gather_all", "race", "group", "queue", "lock", "timeout", "wait_for", "shield",
     "tolerate", "tenant",
@@ -305,8 +444,8 @@ def draw_case(seed: int, kinds: Sequence[str] = KINDS) -> Case:
 
     def draw(name: str, depth: int) -> Program:
         is_leaf = depth == DEPTH_MAX or (depth > 0 and random.random() < 0.2)
-        kind = random.choice([each for each in kinds if (each in (*LEAVES, "switch")) == is_leaf])
-        count = 0 if is_leaf else 1 if kind in (*AROUND_ONE, "tenant") else random.randint(2, 3)
+        kind = random.choice([each for each in kinds if (PART_COUNTS.get(each) == 0) == is_leaf])
+        count = PART_COUNTS[kind] if kind in PART_COUNTS else random.randint(2, 3)
         seconds = random.randint(10, DURATION_SECONDS_MAX)
         return [kind, name, seconds, *(draw(f"{name}.{n}", depth + 1) for n in range(count))]
 
@@ -314,6 +453,8 @@ def draw_case(seed: int, kinds: Sequence[str] = KINDS) -> Case:
         return sorted(random.randint(1, seconds_max) for _ in range(count))
 
     program = ["sequence", "main", 0, ["tolerate", "t", 0, draw("a", 0)], draw("b", 2)]
+    if "busy" in kinds and seed % 2:
+        program = ["linger", "l", 2 * DURATION_SECONDS_MAX, program]
     return Case(program, times(random.choice((0, 1, 1, 1)), DURATION_SECONDS_MAX), times(4, 2 * DURATION_SECONDS_MAX))
 
 
@@ -356,3 +497,21 @@ def draw_untimed_case(seed: int) -> Case:
 
     parts = [node("tolerate", f"t{depth}", ending(f"a{depth}", depth)) for depth in (DEPTH_MAX, 0, 1)]
     return Case(["sequence", "main", 0, *parts, node("cancel", "c", endless("b", 1))], [], [])
+
+
+def draw_gated_case(seed: int) -> Case:
+    """Draw an untimed program that interrupts endless steps and calls, each when it is known to run."""
+    random = Random(seed)
+
+    def endless(name: str, depth: int) -> Program:
+        if depth == DEPTH_MAX or random.random() < 0.3:
+            return [random.choice(("busy", "busy", "errand")), name, NEVER_SECONDS + random.randint(0, 1)]
+        kind = random.choice(("clean_up", "tenant", "gather_all", "group"))
+        parts = (endless(f"{name}.{n}", depth + 1) for n in range(PART_COUNTS.get(kind, 2)))
+        return [kind, name, random.randint(1, 9), *parts]
+
+    def interrupt(name: str, way: int) -> Program:  # It has a task of its own, as a group has in `draw_untimed_case`.
+        return ["tolerate", f"{name}t", 0, ["gather", f"{name}g", 0, ["interrupt", f"{name}i", way, endless(name, 1)]]]
+
+    ways = [*random.sample((0, 2, 3, 4, 5), 2), 1]
+    return Case(["sequence", "main", 0, *(interrupt(f"a{n}", way) for n, way in enumerate(ways))], [], [])

@@ -31,7 +31,7 @@ class WithSagas(Interpreter):
 
 
 COUNT = 100
-SERVICE: Service = service_for([Trace(int) for _ in range(COUNT)], {}, WithSagas)
+SERVICE: Service = service_for([Trace(int) for _ in range(COUNT)], WithSagas)
 
 
 def draw(seed: int) -> Case:

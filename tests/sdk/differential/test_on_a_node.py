@@ -11,13 +11,18 @@ import pytest
 
 from holdfast import Client, Handler
 from tests.sdk.differential import app
-from tests.sdk.differential.programs import Case, draw_untimed_case
-from tests.sdk.differential.worlds import run_on_asyncio, run_on_holdfast
+from tests.sdk.differential.comparison import run_on_holdfast
+from tests.sdk.differential.plain import run_on_asyncio
+from tests.sdk.differential.programs import Case, draw_gated_case, draw_untimed_case
 from tests.system.harness.site import SECONDS_MAX, create
 
 CONCURRENT_CASES = 20
 
 pytestmark = pytest.mark.parametrize("replay", ["always", "never"])
+
+
+def draw(seed: int) -> Case:
+    return draw_gated_case(seed) if seed % 3 == 2 else draw_untimed_case(seed)
 
 
 async def run_on_node(address: str, cases: Sequence[Case]) -> list[tuple[list[str], int]]:
@@ -35,7 +40,7 @@ async def run_on_node(address: str, cases: Sequence[Case]) -> list[tuple[list[st
 
 def test_asyncio_and_the_engine_agree(replay: str) -> None:
     """This is the part of the next test that needs no processes."""
-    cases = [draw_untimed_case(seed) for seed in range(10)]
+    cases = [draw(seed) for seed in range(10)]
     in_engine = asyncio.run(run_on_holdfast(cases, replay))
     assert [set(each.events) for each in in_engine] == [set(run_on_asyncio(case).events) for case in cases]
 
@@ -44,7 +49,7 @@ def test_asyncio_and_the_engine_agree(replay: str) -> None:
 @pytest.mark.parametrize("count", [200])
 @pytest.mark.long
 def test_asyncio_the_engine_and_a_node_agree(tmp_path: Path, replay: str, count: int) -> None:
-    cases = [draw_untimed_case(seed) for seed in range(count)]
+    cases = [draw(seed) for seed in range(count)]
     in_engine = asyncio.run(run_on_holdfast(cases, replay))
     with create(tmp_path) as site:
         site.start_node()

@@ -7,12 +7,13 @@ reached is left to its creator, whose cleanup may need it. It goes on until the 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from typing import Any
 from weakref import WeakValueDictionary
 
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.cleanup_code import is_leaving, running_frames, waiting_frames
-from holdfast._handler.runners.cleanup_only import Notice, refusal, runs_cleanup
+from holdfast._handler.runners.cleanup_only import CleanupOnly, Notice
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import DurableTask
@@ -23,7 +24,10 @@ _RUN_TASKS = InvocationLoop.run.__code__
 class CancelledTasks:
     """Create it when the first cancellation is raised."""
 
-    def __init__(self, journal: Journal, loop: InvocationLoop, cancellation: TaskCancellation) -> None:
+    def __init__(
+        self, journal: Journal, loop: InvocationLoop, cancellation: TaskCancellation, rule: CleanupOnly
+    ) -> None:
+        self._rule = rule
         self._journal = journal
         self._loop = loop
         self._cancellation = cancellation
@@ -33,37 +37,42 @@ class CancelledTasks:
 
     def _note_task(self, task: DurableTask[Any], creator: DurableTask[Any]) -> None:
         self._tasks[task.serial] = task
-        if creator.done() or _works_for_cleanup(creator) or runs_cleanup(self._journal, running_frames(_RUN_TASKS)):
+        if creator.done() or _works_for_cleanup(creator) or self._rule.is_cleanup(running_frames(_RUN_TASKS)):
             task.follows_cancellation = True
         elif creator is asyncio.current_task(self._loop) and self._is_stopped(creator):
             task.note_cancellation()
 
     def _check_work(self) -> None:
         task = asyncio.current_task(self._loop)
-        if isinstance(task, DurableTask) and self._is_stopped(task):
-            frames = running_frames(_RUN_TASKS)
-            if not runs_cleanup(self._journal, frames):
-                invocation, cancelled = self._loop.invocation, self._cancellation.error()
-                if task.notice is Notice.NONE and task.serial:  # Its creator may never see the error.
-                    self._journal.cancellation.note_refused_work()
-                task.notice, error = refusal(invocation, self._journal, task.notice, cancelled, frames)
-                raise error
+        if not (isinstance(task, DurableTask) and self._is_stopped(task)):
+            return
+        if self._rule.is_cleanup(frames := running_frames(_RUN_TASKS)):
+            return
+        if task.serial:  # Its creator may never see the error.
+            self._journal.cancellation.note_refused_work()
+        frames += [frame for creator in self._creators(task) for frame in waiting_frames(creator.get_coro())]
+        task.notice, error = self._rule.refuse(task.notice, self._cancellation.error(), frames)
+        raise error
 
     def _is_stopped(self, task: DurableTask[Any]) -> bool:
         """Return whether only its own cleanup may begin work. `step_stop` decides that for a task that is owed."""
         owed = self._cancellation.owed
         if task.was_shielded or (owed is not None and owed.includes(task)):
             return False
-        if _is_reached(task):
-            return True
-        while task.serial and not (task.follows_cancellation or _is_reached(task)):
-            creator = self._tasks.get(task.creator)
-            if creator is None or creator.done():
-                creator = self._tasks.get(0)
-            if creator is None or creator.done():  # The end of the handler cancels it.
-                return False
-            task = creator
-        return task.notice is not Notice.NONE and not is_leaving([*waiting_frames(task.get_coro())])
+        if _is_reached(task) or task.follows_cancellation:
+            return _is_reached(task)
+        creator = next((each for each in self._creators(task) if _is_reached(each) or each.follows_cancellation), None)
+        if creator is None or creator.notice is Notice.NONE:
+            return False
+        return not is_leaving([*waiting_frames(creator.get_coro())])
+
+    def _creators(self, task: DurableTask[Any]) -> Iterator[DurableTask[Any]]:
+        """Yield the live ones, innermost first. The main task stands in for one that has ended."""
+        while task.serial:
+            creators = (self._tasks.get(task.creator), self._tasks.get(0))
+            if (creator := next((each for each in creators if each is not None and not each.done()), None)) is None:
+                return
+            yield (task := creator)
 
 
 def _is_reached(task: DurableTask[Any]) -> bool:

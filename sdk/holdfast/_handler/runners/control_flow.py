@@ -16,8 +16,9 @@ from typing import Any
 _MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
 _NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _CANCELLATIONS = ("CancelledError", "BaseException")
-_CATCHING = (*_CANCELLATIONS, "Cancelled", "TerminalError", "Exception")
-"""The classes of the error that a handler's cancellation raises."""
+_CATCHING_ANY = (*_CANCELLATIONS, "Cancelled")
+_CATCHING = (*_CATCHING_ANY, "TerminalError", "Exception")
+"""The classes of the error that a handler's cancellation raises. A refusal may have only the former ones."""
 
 
 class _Handlers:
@@ -44,13 +45,13 @@ class _Handlers:
                 lines.add(line)
         return frozenset(lines)
 
-    def clauses(self, handler: int) -> Iterator[tuple[int, bool]]:
-        """Yield the first line of each ``except`` clause, and whether the clause would catch a cancellation."""
+    def clauses(self, handler: int, classes: Collection[str]) -> Iterator[tuple[int, bool]]:
+        """Yield the first line of each ``except`` clause, and whether it would catch one of the classes."""
         following = self.openings[handler]
         for index, match in enumerate(self.instructions):
             if match.opname in _MATCHES and self.targets.get(match.offset) == handler:
                 header = self.instructions[self.instructions.index(following) : index]
-                yield match.positions.lineno, any(each.argval in _CATCHING for each in header)
+                yield match.positions.lineno, any(each.argval in classes for each in header)
                 jump = next(each for each in self.instructions[index:] if each.opcode in dis.hasjrel)
                 following = next(each for each in self.instructions if each.offset >= jump.argval)
                 if match.opname == "CHECK_EG_MATCH":  # Its jump leads to code that tidies the stack.
@@ -58,9 +59,9 @@ class _Handlers:
         if following.opname == "POP_TOP":
             yield following.positions.lineno, True
 
-    def catching_clause(self, handler: int) -> frozenset[int]:
+    def catching_clause(self, handler: int, classes: Collection[str] = _CATCHING) -> frozenset[int]:
         """Return the lines of the handler's clause that a cancellation would enter, to judge by the names in it."""
-        for (first, catches), (end, _) in pairwise([*self.clauses(handler), (inf, False)]):
+        for (first, catches), (end, _) in pairwise([*self.clauses(handler, classes), (inf, False)]):
             if catches:
                 return frozenset(line for line in self.lines({handler}) if first <= line < end)
         return frozenset()
@@ -87,13 +88,16 @@ def catching_lines(code: CodeType) -> frozenset[int]:
 
 
 @lru_cache(maxsize=1_024)
-def is_raised_again(code: CodeType, offset: int) -> bool | None:
-    """Return whether the clause that would catch a cancellation here can only end by raising; None without a clause."""
+def has_ending_clause(code: CodeType, offset: int, *, may_return: bool) -> bool:
+    """Return whether a clause around this offset catches only an Exception, and then leaves; see `raising_lines`."""
     found, at = _Handlers(code), offset
     while (at := found.targets.get(at, -1)) >= 0:
-        if at in found.openings and (lines := found.catching_clause(at)):
-            return len(lines) > 1 and lines - {min(lines)} <= raising_lines(code)
-    return None
+        lines = found.catching_clause(at) if at in found.openings else None
+        if lines and lines != found.catching_clause(at, _CATCHING_ANY):
+            body = lines - {min(lines)} or lines
+            if body <= raising_lines(code, may_return=may_return):
+                return True
+    return False
 
 
 @lru_cache(maxsize=1_024)
@@ -111,8 +115,9 @@ def cleans_up(code: CodeType, offset: int) -> bool:
     return False
 
 
-def raising_lines(code: CodeType) -> frozenset[int]:
-    """Return the lines of the code's ``except`` clauses from which only an error leads out."""
+@lru_cache(maxsize=1_024)
+def raising_lines(code: CodeType, *, may_return: bool = False) -> frozenset[int]:
+    """Return the lines of the code's ``except`` clauses from which only an error leads out, or perhaps a return."""
     if not (lines := handler_lines(code, only_finally=False)):
         return lines
     instructions = {each.offset: each for each in dis.Bytecode(code)}
@@ -120,7 +125,7 @@ def raising_lines(code: CodeType) -> frozenset[int]:
     exits = [
         at
         for at, each in instructions.items()
-        if each.opname.startswith("RETURN")
+        if (each.opname.startswith("RETURN") and not may_return)
         or (at in line_at and line_at[at] not in lines and each.opname.startswith("CALL"))
     ]
     leaving = _reachable(exits, [(end, start) for start, end in _edges(instructions)])

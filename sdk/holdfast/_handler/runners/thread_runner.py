@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Callable, Generator
 from contextvars import Context
 from enum import Enum, auto
+from functools import partial
 from threading import Lock, get_ident
 from typing import Any, TypeVar
 
@@ -29,7 +30,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import CLEANUP_RULES, GIVING_UP_RULES, TASK_RULES
 from holdfast._handler.runners.cleanup_code import CleanupCall, CleanupTest, running_cleanup, running_frames
-from holdfast._handler.runners.cleanup_only import CancellationIgnored, Notice, refusal, runs_cleanup
+from holdfast._handler.runners.cleanup_only import CancellationIgnored, CleanupOnly, Notice
 from holdfast._handler.runners.ending import as_cancelled, ends_as_cancelled, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import OpenCalls
@@ -246,8 +247,8 @@ class ThreadRunner:
         assert awaits is not None, "the handler is blocked"
         stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
-        if journal.rules >= CLEANUP_RULES:
-            journal.cancellation.set_guard(self._check_work)
+        if journal.cancellation.guard is None and journal.rules >= CLEANUP_RULES:
+            journal.cancellation.set_guard(partial(self._check_work, CleanupOnly(self.invocation, journal)))
         spared = {} if stop is None else {id(future): future.cleanup_call for future in stop.take_spared()}
         if stop is not None:
             stop.deliver_successes()
@@ -347,10 +348,9 @@ class ThreadRunner:
                 self.wait(call.id_future)
         return outcome
 
-    def _check_work(self) -> None:
-        journal, frames = self._journal, running_frames(ThreadRunner._run.__code__)
-        if self._owed is None and not runs_cleanup(journal, frames):
-            self._notice, error = refusal(self.invocation, journal, self._notice, journal.cancellation.error(), frames)
+    def _check_work(self, rule: CleanupOnly) -> None:
+        if self._owed is None and not rule.is_cleanup(frames := running_frames(ThreadRunner._run.__code__)):
+            self._notice, error = rule.refuse(self._notice, self._journal.cancellation.error(), frames)
             raise error
 
     def wait_shielded(self, future: BlockingFuture[Any]) -> None:

@@ -1,0 +1,422 @@
+"""A cancelled handler can only clean up."""
+
+import asyncio
+import contextlib
+from contextlib import suppress
+
+import pytest
+
+from holdfast import Cancelled, Context, Event, Service, TerminalError, VirtualObject, Workflow, saga
+from holdfast._handler.journal import journal
+from holdfast._handler.journal.rules import CLEANUP_RULES, rules_field
+from holdfast._handler.runners import cleanup_only
+from holdfast.testing import Engine
+
+CANCELLED = "409 cancelled"
+ledger: list[str] = []
+post = Service("post")
+shipped = Event("shipped", str)
+
+
+def note(what: str) -> None:
+    ledger.append(what)
+
+
+@post.handler
+async def record(ctx: Context, what: str) -> None:
+    await ctx.run(note, what)
+
+
+@pytest.fixture(params=["always", "never"])
+def play(request):
+    """Run a handler, and cancel it after 5 seconds. Return what has happened, including its end."""
+
+    async def play(code, *, kind=Service, **options):
+        ledger.clear()
+        service = kind("shop")
+        handler = (service.main if kind is Workflow else service.handler)(name="code", **options)(code)
+        async with Engine([service, post], replay=request.param) as engine:
+            run = await engine.send(handler if kind is Service else handler["key"])
+            await engine.advance(5)
+            if "deadline" not in options:
+                await run.cancel()
+            try:
+                end = f"returned {await run.result()}"
+            except TerminalError as error:
+                end = f"{error.code} {error.message.partition(':')[0]}"
+            await engine.advance(1000)
+        return [*ledger, end]
+
+    return play
+
+
+async def swallow(ctx):
+    with suppress(Exception):
+        await ctx.sleep(100)
+
+
+async def hold(ctx):
+    async with ctx.hold("printer"):
+        note("held")
+
+
+async def in_a_task(ctx):
+    await asyncio.gather(swallow(ctx), send_mail(ctx), return_exceptions=True)
+
+
+async def send_mail(ctx):
+    await ctx.run(note, "mail")
+
+
+OPERATIONS = {
+    "step": lambda ctx: ctx.run(note, "mail"),
+    "call": lambda ctx: ctx.call(record, "mail"),
+    "call by name": lambda ctx: ctx.call_by_name("post", "record", "mail"),
+    "send": lambda ctx: ctx.send(record, "mail").invocation_id,
+    "send by name": lambda ctx: ctx.send_by_name("post", "record", "mail").invocation_id,
+    "sleep": lambda ctx: ctx.sleep(1),
+    "asyncio.sleep": lambda ctx: asyncio.sleep(1),
+    "signal": lambda ctx: ctx.signal("go", str),
+    "awakeable": lambda ctx: ctx.awakeable(str),
+    "promise": lambda ctx: ctx.promise("go", str),
+    "attach": lambda ctx: ctx.attach(ctx.id),
+    "publish": lambda ctx: ctx.publish(shipped["a"], "mail"),
+    "wait_for": lambda ctx: ctx.wait_for(shipped["a"]),
+    "ask": lambda ctx: ctx.ask("Go on?", bool),
+    "send_signal": lambda ctx: asyncio.sleep(0, ctx.send_signal(ctx.id, "go", "mail")),
+    "reject_signal": lambda ctx: asyncio.sleep(0, ctx.reject_signal(ctx.id, "go", "no")),
+    "checkpoint": lambda ctx: ctx.checkpoint(),
+    "hold": hold,
+    "task": in_a_task,
+    "new shield": lambda ctx: asyncio.shield(send_mail(ctx)),
+}
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+async def test_work_after_the_clause_raises_what_except_exception_does_not_catch(play, operation):
+    async def code(ctx) -> str:
+        await swallow(ctx)
+        for _ in range(2):
+            try:
+                await OPERATIONS[operation](ctx)
+            except Exception:  # noqa: BLE001 - that is the point
+                await ctx.run(note, "caught")
+        return "done"
+
+    assert await play(code, kind=Workflow) == [CANCELLED]
+
+
+@pytest.mark.parametrize("answer", ["resolve_awakeable", "reject_awakeable"])
+async def test_an_awakeable_is_not_answered_after_the_clause(play, answer):
+    async def code(ctx: Context) -> None:
+        awakeable = ctx.awakeable(str)
+        await swallow(ctx)
+        getattr(ctx, answer)(awakeable.id, "yes")
+
+    assert await play(code) == [CANCELLED]
+
+
+async def mailing(ctx: Context) -> int:
+    refused = 0
+    for number in range(10):
+        try:
+            await ctx.sleep(2)
+            await ctx.run(note, f"mail {number}")
+        except TerminalError:
+            refused += 1
+    return refused
+
+
+def blocking_mailing(ctx: Context) -> int:
+    refused = 0
+    for number in range(10):
+        try:
+            ctx.sleep(2).result()
+            ctx.run(note, f"mail {number}").result()
+        except TerminalError:
+            refused += 1
+    return refused
+
+
+@pytest.mark.parametrize("code", [mailing, blocking_mailing])
+@pytest.mark.parametrize(("options", "end"), [({}, CANCELLED), ({"deadline": 5}, "408 deadline exceeded")])
+async def test_a_mailing_stops(play, code, options, end, caplog):
+    assert await play(code, **options) == ["mail 0", "mail 1", end]
+    (warning,) = [text for text in caplog.messages if "can only clean up" in text]
+    assert __file__ in warning
+
+
+@pytest.mark.parametrize("code", [mailing, blocking_mailing])
+async def test_an_invocation_of_the_previous_release_goes_on(play, code, monkeypatch):
+    monkeypatch.setattr(journal, "CURRENT_RULES", CLEANUP_RULES - 1)
+    monkeypatch.setattr(journal, "RULES_FIELD", rules_field(CLEANUP_RULES - 1))
+    assert (await play(code))[-2:] == ["mail 9", "returned 1"]
+
+
+async def test_a_handler_that_only_writes_its_state_and_returns_keeps_its_result(play):
+    async def code(ctx) -> str:
+        await swallow(ctx)
+        ctx.set("status", "stopped")
+        ctx.set_attributes(status="stopped")
+        return await ctx.get("status", str)
+
+    assert await play(code, kind=VirtualObject) == ["returned stopped"]
+
+
+# ---------------------------------------------------------------- what counts as cleanup
+
+
+async def refuse() -> None:
+    raise TerminalError("no")
+
+
+async def in_a_clause(ctx):
+    try:
+        await ctx.sleep(100)
+    except TerminalError:
+        await ctx.sleep(1)
+        await ctx.run(note, "refund")
+
+
+async def after_a_failure_in_a_helper(ctx):
+    async def clean_up():
+        with suppress(TerminalError):
+            await ctx.run(refuse)
+        await ctx.run(note, "refund")
+
+    try:
+        await ctx.sleep(100)
+    except TerminalError:
+        await clean_up()
+
+
+async def in_tasks_of_a_clause(ctx):
+    async def refund():
+        await ctx.sleep(1)
+        await ctx.run(note, "refund")
+
+    async def start():
+        await asyncio.create_task(refund())
+
+    task = None
+    try:
+        await ctx.sleep(100)
+    except Cancelled:
+        task = asyncio.create_task(start())
+    await task
+
+
+async def in_finally(ctx):
+    try:
+        await swallow(ctx)
+    finally:
+        await ctx.run(note, "refund")
+
+
+async def in_an_exit(ctx):
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(ctx.run, note, "refund")
+        await swallow(ctx)
+
+
+async def in_a_shielded_task(ctx):
+    async def refund():
+        await ctx.sleep(10)
+        await asyncio.create_task(ctx.run(note, "refund"))
+
+    task = asyncio.create_task(refund())
+    with suppress(Cancelled):
+        await asyncio.shield(task)
+    await task
+
+
+async def in_a_task_that_the_clause_needs(ctx):
+    async def consume():
+        await ctx.run(note, await queue.get())
+
+    queue = asyncio.Queue()
+    task = asyncio.create_task(consume())
+    try:
+        await ctx.sleep(100)
+    except Cancelled:
+        queue.put_nowait("refund")
+        await task
+
+
+async def in_a_task_that_a_group_needs(ctx):
+    async def consume():
+        await ctx.run(note, await queue.get())
+
+    async def work():
+        try:
+            await ctx.sleep(100)
+        finally:
+            queue.put_nowait("refund")
+            await task
+
+    queue = asyncio.Queue()
+    task = asyncio.create_task(consume())
+    with suppress(Cancelled):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(work())
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        in_a_clause,
+        after_a_failure_in_a_helper,
+        in_tasks_of_a_clause,
+        in_finally,
+        in_an_exit,
+        in_a_shielded_task,
+        in_a_task_that_the_clause_needs,
+        in_a_task_that_a_group_needs,
+    ],
+)
+async def test_cleanup_runs(play, body):
+    async def code(ctx: Context) -> None:
+        await body(ctx)
+
+    assert await play(code) == ["refund", "returned None"]
+
+
+async def test_tasks_that_the_cancellation_has_missed_stop_once_their_creator_goes_on(play):
+    async def mail(ctx, turn, number):
+        async with turn:
+            await ctx.sleep(2)
+            await ctx.run(note, f"mail {number}")
+
+    async def code(ctx: Context) -> None:
+        turn = asyncio.Lock()
+        for each in asyncio.as_completed([asyncio.create_task(mail(ctx, turn, number)) for number in range(10)]):
+            with suppress(TerminalError):
+                await each
+
+    assert await play(code) == ["mail 0", "mail 1", CANCELLED]
+
+
+async def test_a_handler_whose_task_has_swallowed_the_cancellation_gets_an_ordinary_one(play):
+    async def code(ctx: Context) -> None:
+        await asyncio.create_task(swallow(ctx))
+        for _ in range(3):
+            try:
+                await ctx.run(note, "ship")
+            except TerminalError:
+                await ctx.run(note, "refund")
+
+    assert await play(code) == ["refund", CANCELLED]
+
+
+# ---------------------------------------------------------------- cleanup around a refusal
+
+
+async def optional_mails(ctx):
+    for _ in range(3):
+        try:
+            await ctx.sleep(100)
+        except TerminalError:
+            await ctx.run(note, "no mail")
+
+
+async def refund_and_raise(ctx: Context) -> None:
+    try:
+        await optional_mails(ctx)
+        await ctx.run(note, "ship")
+    except TerminalError:
+        await ctx.run(note, "refund")
+        raise
+
+
+async def refund_and_return(ctx: Context) -> str:
+    try:
+        await optional_mails(ctx)
+        await ctx.run(note, "ship")
+    except TerminalError:
+        await ctx.run(note, "refund")
+        return "refunded"
+    return "shipped"
+
+
+async def refund_for_tasks(ctx: Context) -> None:
+    try:
+        try:
+            await ctx.sleep(100)
+        except TerminalError:
+            await ctx.run(note, "no mail")
+        await asyncio.gather(optional_mails(ctx), send_mail(ctx))
+    except Exception:
+        await ctx.run(note, "refund")
+        raise
+
+
+async def refund_if_cancelled(ctx: Context) -> str:
+    try:
+        await optional_mails(ctx)
+    except Cancelled as error:
+        await ctx.run(note, "refund" if (error.code, error.message) == (409, "cancelled") else repr(error))
+    return "done"
+
+
+async def refund_in_a_saga(ctx: Context) -> None:
+    async with saga(ctx) as steps:
+        steps.undo(note, "refund")
+        await optional_mails(ctx)
+
+
+def blocking_refund(ctx: Context) -> str:
+    try:
+        for _ in range(3):
+            try:
+                ctx.sleep(100).result()
+            except TerminalError:
+                ctx.run(note, "no mail").result()
+    except TerminalError:
+        ctx.run(note, "refund").result()
+        return "refunded"
+    return "shipped"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [refund_and_raise, refund_and_return, refund_for_tasks, refund_if_cancelled, refund_in_a_saga, blocking_refund],
+)
+async def test_a_refund_around_a_clause_that_goes_on_runs_once(play, code):
+    assert await play(code) == ["no mail", "refund", CANCELLED]
+
+
+@pytest.mark.parametrize("caught", [Exception, Cancelled, asyncio.CancelledError])
+async def test_an_endless_loop_ends_whatever_it_catches(play, caught, monkeypatch):
+    monkeypatch.setattr(cleanup_only, "REMINDERS_MAX", 20)
+
+    async def code(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(note, "undo")
+            try:
+                for _ in range(100):
+                    with suppress(caught):
+                        await ctx.sleep(100)
+                note("went on for ever")
+            except TerminalError:
+                await ctx.run(note, "reported")
+                raise
+
+    assert await play(code) == ["undo", CANCELLED]
+
+
+async def test_a_plain_handler_that_ignores_every_cancellation_ends(play):
+    def code(ctx: Context) -> None:
+        while True:
+            with suppress(Cancelled):
+                ctx.sleep(100).result()
+
+    assert await play(code) == [CANCELLED]
+
+
+async def test_an_error_that_would_be_retried_after_a_refusal_ends_the_run(play):
+    async def code(ctx: Context) -> None:
+        await swallow(ctx)
+        (result,) = await asyncio.gather(send_mail(ctx), return_exceptions=True)
+        raise ValueError(result)
+
+    assert await play(code) == [CANCELLED]

@@ -82,7 +82,7 @@ class Future(_Awaitable[T_co]):
 
     @abstractmethod
     def cancel(self, msg: Any = None) -> bool:
-        """Stop waiting for the result. Work that has begun continues; for calls, see ``cancel_abandoned``."""
+        """Stop waiting for the result. This interrupts an ``async def`` step, and cancels a call."""
 
 
 class CallFuture(Future[T_co]):

@@ -134,8 +134,8 @@ def interrupt_step(future: Future[Any]) -> None:
     invocation, is_handler = current()
     attempt = invocation.active_attempt if invocation is not None and is_handler else None
     context: Any = None if attempt is None else attempt.context
-    if context is not None:
-        context._journal.completions.leave(cast("Any", future).step_id)
+    if context is not None and (step := getattr(future, "step_id", 0)):  # A step that was refused has no id.
+        context._journal.completions.leave(step)
 
 
 def is_in_step() -> bool:

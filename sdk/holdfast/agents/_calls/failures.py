@@ -11,6 +11,8 @@ from holdfast.errors import FinalError
 
 ENDING_RULES = 5
 """The SDK's rules from which a failed or cancelled run ends as it does without Holdfast."""
+CLEANUP_RULES = 6
+"""The SDK's rules from which a cancelled handler can only clean up."""
 
 
 class FailureLatch:

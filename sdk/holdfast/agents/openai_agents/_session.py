@@ -10,9 +10,9 @@ from typing import Any, cast
 from agents import OpenAIConversationsSession, RunContextWrapper, Session
 
 import holdfast.agents.openai_agents._internals as private
-from holdfast import UsageError, last_progress, record_progress
-from holdfast.adapters import began_on_earlier_sdk, without_handover
-from holdfast.agents._calls.failures import ENDING_RULES
+from holdfast import Cancelled, UsageError, last_progress, record_progress
+from holdfast.adapters import began_on_earlier_sdk, was_cancelled, without_handover
+from holdfast.agents._calls.failures import CLEANUP_RULES, ENDING_RULES
 from holdfast.agents.openai_agents._run import DETAIL_RULES, AgentRun
 from holdfast_proto.journal.journal_commands import SAVE_STEP_NAME
 
@@ -35,6 +35,8 @@ class StepSession:
         self._session = session
         self._run = run
         self._outlasts_run = not began_on_earlier_sdk(ENDING_RULES)
+        self._writes_as_cleanup = not began_on_earlier_sdk(CLEANUP_RULES)
+        self._has_read = False
         self.session_id = session.session_id
         self.session_settings = getattr(session, "session_settings", None)
 
@@ -47,7 +49,11 @@ class StepSession:
             is_noted = window.limit is not None and not began_on_earlier_sdk(DETAIL_RULES)
             return {"items": items, "window": window.limit} if is_noted else items
 
-        read: list[Any] | dict[str, Any] = await self._step("read session", wrapper, execute)
+        reading = self._step("read session", wrapper, execute)
+        precedes_write, self._has_read = self._has_read and self._writes_as_cleanup, True  # As after an approval.
+        read: list[Any] | dict[str, Any] = await (
+            _as_cleanup(lambda: self._read_before_write(reading)) if precedes_write else reading
+        )
         if not isinstance(read, dict):
             return read
         private.report_window(read["window"])
@@ -62,7 +68,19 @@ class StepSession:
             await self._call("add_items", own, items)
 
         adding = self._step("add to session", wrapper, execute)
-        await (asyncio.shield(adding) if self._outlasts_run else adding)  # The SDK's stores finish a write too.
+        if self._writes_as_cleanup:
+            await _as_cleanup(lambda: asyncio.shield(adding))
+        else:
+            await (asyncio.shield(adding) if self._outlasts_run else adding)  # The SDK's stores finish a write too.
+
+    async def _read_before_write(self, read: Awaitable[Any]) -> Any:
+        """Let the write follow even if a cancellation comes meanwhile. The latch raises that afterwards."""
+        reading = asyncio.ensure_future(read)
+        try:
+            with self._run.failures.watching(is_cleanup=True):
+                return await asyncio.shield(reading)
+        except Cancelled:
+            return await reading
 
     async def pop_item(self, *, wrapper: Wrapper = None) -> Any:
         return await self._step("pop from session", wrapper, lambda own: self._call("pop_item", own))
@@ -72,7 +90,7 @@ class StepSession:
 
     async def _step(self, name: str, wrapper: Wrapper, execute: Callable[[Wrapper], Awaitable[Any]]) -> Any:
         run = self._run
-        if run.failures.is_terminal:
+        if run.failures.is_terminal or (self._writes_as_cleanup and was_cancelled(run.steps.ctx)):
             name = SAVE_STEP_NAME  # A reset would take any other step after the failure for an undo.
         return await run.call(
             name,
@@ -87,3 +105,12 @@ class StepSession:
         if "wrapper" in signature(method).parameters:
             kwargs["wrapper"] = wrapper
         return await method(*args, **kwargs)
+
+
+async def _as_cleanup(start: Callable[[], Awaitable[Any]]) -> Any:
+    """Await work in a ``finally``. Elsewhere it is refused after a tool that has succeeded despite a cancellation."""
+    try:
+        pass
+    finally:
+        result = await start()
+    return result

@@ -9,6 +9,7 @@ on HOLDFAST_BIND, by default 127.0.0.1:9080.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import time
@@ -20,6 +21,7 @@ from examples.podcast.audio import transcode
 from examples.podcast.outside import Effects, Payments
 from holdfast import (
     Blob,
+    Cancelled,
     ObjectContext,
     SharedContext,
     TerminalError,
@@ -86,16 +88,24 @@ async def run(ctx: WorkflowContext, job: Episode) -> Published:
     try:
         if not await ctx.promise("approved", bool):
             raise TerminalError("the editor rejected the episode", code=422)
-        if audio is not None:  # A file that outlives the run needs a name.
-            audio = await ctx.run(audio.keep, f"public/{job.show}/{ctx.key}{Path(audio.name).suffix}")
-        feed = await ctx.run(publish, ctx.key, job.title)
-        number = await ctx.call(add[job.show], job.title)
+        releasing = asyncio.create_task(release(ctx, job, audio))
+        try:
+            audio, feed, number = await asyncio.shield(releasing)
+        except Cancelled:  # It comes too late, because listeners may have the episode already.
+            audio, feed, number = await releasing
     except TerminalError:  # a cancellation is a TerminalError too
         await ctx.run(payments.refund, ctx.key)
         raise
 
     takes = {"transcribe": transcript.take, "summarise": summary.take, "publish": feed.take}
     return Published(number, summary.text, receipt, takes, audio)
+
+
+async def release(ctx: WorkflowContext, job: Episode, audio: Blob | None) -> tuple[Blob | None, Work, int]:
+    if audio is not None:  # A file that outlives the run needs a name.
+        audio = await ctx.run(audio.keep, f"public/{job.show}/{ctx.key}{Path(audio.name).suffix}")
+    feed = await ctx.run(publish, ctx.key, job.title)
+    return audio, feed, await ctx.call(add[job.show], job.title)
 
 
 @episode.handler

@@ -1,6 +1,6 @@
 """After a fix, run a failed order again from the step that failed, without charging again."""
 
-from holdfast import Client, TerminalError, Workflow, WorkflowContext
+from holdfast import Cancelled, Client, TerminalError, Workflow, WorkflowContext
 
 orders = Workflow("orders")
 charges: list[str] = []  # stands in for the bank
@@ -16,7 +16,11 @@ def ship(carrier: str) -> str:
 @orders.main
 async def place(ctx: WorkflowContext, carrier: str) -> str:
     await ctx.run(charges.append, ctx.key)
-    return await ctx.run(ship, carrier)
+    try:
+        return await ctx.run(ship, carrier)
+    except Cancelled:  # Only a cancelled order is refunded. One that fails keeps its charge for the reset.
+        await ctx.run(charges.remove, ctx.key)
+        raise
 
 
 async def repair(client: Client, order: str) -> None:

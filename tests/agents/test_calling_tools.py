@@ -1,7 +1,5 @@
 """A cancelled turn waits for the handler that its tool calls, and the tool gets that handler's success."""
 
-from contextlib import suppress
-
 import pytest
 
 from holdfast import Cancelled, Context, Service, TerminalError
@@ -56,11 +54,12 @@ async def test_a_stopped_turn_ends_after_the_call_and_asks_the_model_nothing_mor
 
     @hotels.handler
     async def reserve(ctx: Context) -> str:
-        with suppress(Cancelled):
+        try:
             await ctx.run(ledger.append, "asked")
             await ctx.signal("never", bool)
-        await ctx.sleep(60)
-        await ctx.run(ledger.append, "answered")
+        except Cancelled:
+            await ctx.sleep(60)
+            await ctx.run(ledger.append, "answered")
         if not succeeds:
             raise TerminalError("sold out")
         return "room 7"

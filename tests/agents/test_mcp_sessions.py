@@ -202,9 +202,12 @@ async def test_a_run_that_fails_closes_its_session_while_the_handler_goes_on(wor
         raise TerminalError("refused")
 
     async def buy(item):
-        with pytest.raises(TerminalError):
+        try:
             await world.buyer(framework, tool=refuse if end == "failure" else None)(item)
-        await world.pause()
+        except TerminalError:
+            await world.pause()
+        else:
+            pytest.fail("the run has succeeded")
 
     async with world.serving(buy):
         handle = await world.start()

@@ -54,6 +54,9 @@ class LeftSteps:
                 if awaited[kind]:
                     step.follow(awaited[kind])
                     followers.append(step)
+        if any(handling is Handling.GROUP_FAILURE for handling, _ in awaited):
+            for step in self._left:
+                step.delay_cleanup()
         if followers:
             self._limit_wait(followers)
 

@@ -69,7 +69,7 @@ def thread_wait_seconds(step: Step, error: TimeoutError, now_ms: int, hard_limit
 
     Its failure is not counted yet. Raises UsageError."""
     policy, retry, elapsed_ms = step.policy, step.retry, step.total_elapsed_ms(now_ms)
-    if step.is_stopping or step.is_of_failed_run:  # Whatever has asked it to stop waits for it anyway.
+    if step.is_stopping or step.is_of_failed_run or step.delays_cleanup:  # Something waits for it anyway.
         return THREAD_WAIT_SECONDS_MAX
     if policy.at_most_once or step.is_settled or isinstance(error, FinalError):
         return 0

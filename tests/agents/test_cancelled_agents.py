@@ -182,8 +182,7 @@ async def conversation(trip, framework):
         assert (await engine.call(chat.running["ada"]), await engine.call(chat.approvals["ada"])) == (None, [])
         assert await engine.call(chat.say["ada"], "thanks") == "Done:"
         *earlier, _ = [turn.status for turn in (await engine.call(chat.messages["ada"])).turns]
-    has_begun = len(trial.points) > 1  # A turn that is cancelled before its first line leaves no trace.
-    assert earlier == (["stopped"] * has_begun if trial.is_cancelled else ["answered"])
+    assert earlier == (["stopped"] if trial.is_cancelled else ["answered"])
     results = trip.last_results()
     assert set(trip.effects) <= results.keys()
     assert ("book" in trip.effects) == (results.get("book") == "booked")

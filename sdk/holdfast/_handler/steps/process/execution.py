@@ -176,7 +176,7 @@ class Execution:
 
     def _after_threads(self, interrupt: Callable[[], None]) -> None:
         """Call ``interrupt`` as soon as that can't lose the result of a thread."""
-        if (functions := self._function_calls()) is not None:
+        if (functions := self._context.get(FUNCTION_CALLS)) is not None and functions.may_have_result:
             functions.stop(interrupt)
         elif (calls := self._awaited_calls()) is not None and self._task is not None:
             calls.stop(self._task, self._coroutine, interrupt)

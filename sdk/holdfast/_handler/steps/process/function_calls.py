@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from functools import partial
+from math import inf
+from time import monotonic
 
 from holdfast._handler.capacity.threads import Job, when_all_ended
 
@@ -22,6 +24,7 @@ class FunctionCalls:
 
     def __init__(self) -> None:
         self.running: set[Job] = set()
+        self._ended_at = -inf
         self.is_asked_to_stop = False
         self.is_cut_short = False
         """Whether `step_cancelled` has said yes to one of them."""
@@ -29,7 +32,16 @@ class FunctionCalls:
     def add(self, job: Job) -> None:
         """Take a call that has got its thread."""
         self.running.add(job)
-        job.on_end.append(partial(self.running.discard, job))
+        job.on_end.append(partial(self._note_end, job))
+
+    def _note_end(self, job: Job) -> None:
+        self.running.discard(job)
+        self._ended_at = monotonic()
+
+    @property
+    def may_have_result(self) -> bool:
+        """Whether a function runs, or has just ended, so that the framework may still be passing its result on."""
+        return bool(self.running) or monotonic() - self._ended_at < RETURN_SECONDS
 
     def stop(self, interrupt: Callable[[], None]) -> None:
         """Ask the functions to stop. Call ``interrupt`` when they have ended, unless the step is about to return."""

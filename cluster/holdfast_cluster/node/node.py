@@ -55,6 +55,7 @@ from holdfast_cluster.node.administration import Administration
 from holdfast_cluster.node.apps import Apps
 from holdfast_cluster.node.fabric import announcement, build_coordination
 from holdfast_cluster.node.foundation import LAST_RESPONSES_SECONDS, Foundation, clock_ms
+from holdfast_cluster.node.hand_over import HandOvers
 from holdfast_cluster.node.listeners import IDLE_CONNECTION_GRACE_SECONDS, Listeners
 from holdfast_cluster.node.partitions import PartitionHost, build_admission
 from holdfast_cluster.node.peer_releases import PeerReleases
@@ -127,6 +128,7 @@ class Node:
         contacts = Contacts()
         self._contact_watch = _build_contact_watch(base, core, contacts)
         options = ReconcilerOptions(replace_after_ms=config.cluster.replace_after_ms)
+        self._hand_overs = HandOvers(core, config.node.stop_grace_ms / 1000)
         self._reconciler = Reconciler(
             core.name,
             base.log,
@@ -135,6 +137,7 @@ class Node:
             contacts=contacts,
             clock_ms=clock_ms,
             current_steps=steps,
+            prepare_hand_over=self._hand_overs.prepare,
             options=options,
         )
         collectors = readings.Collectors()
@@ -346,10 +349,10 @@ class Node:
         await self._reconciler.close()
         if self._contact_watch is not None:
             self._contact_watch.close()
-        self.log.retire()
+        waited = await self._hand_overs.retire()  # Clients and workers are still served meanwhile.
         self.apps.sessions.begin_stop()
         grace = self.base.config.node.stop_grace_ms / 1000
-        await self._listeners.drain(grace)
+        await self._listeners.drain(max(0.0, grace - waited))
         await self.administration.close_audit()
         if self.backup is not None:
             await self.backup.close()

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
@@ -107,10 +107,10 @@ class Hosting:
             for group in [group for group in self._leaving if self._wal.index(group).dropped]:
                 self._leaving.pop(group)()
 
-    def hand_over_leadership(self) -> None:
-        """Start transferring the leadership of every group that has other members."""
-        for replica in self.replicas.values():
-            if replica.is_leader and not replica.alone and not replica.raft.transferring:
+    def hand_over_leadership(self, keeping: Collection[int]) -> None:
+        """Start transferring the leadership of every group that has other members, except those in ``keeping``."""
+        for group, replica in self.replicas.items():
+            if replica.is_leader and not replica.alone and not replica.raft.transferring and group not in keeping:
                 replica.hand_over_leadership()
 
     async def wait_for_transfers(self, scheduler: Scheduler) -> None:

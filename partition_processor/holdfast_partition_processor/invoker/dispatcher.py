@@ -13,6 +13,7 @@ from holdfast_partition_processor.invoker.attempt.attempt import ABORTED, Attemp
 from holdfast_partition_processor.invoker.attempt.attempt_opening import Opener, frame_body
 from holdfast_partition_processor.invoker.attempt.host import InvokerHost
 from holdfast_partition_processor.invoker.attempt.pipeline import Pipelines
+from holdfast_partition_processor.invoker.attempt.request_hold import RequestHold
 from holdfast_partition_processor.invoker.connector import Connector
 from holdfast_partition_processor.invoker.exchange import Exchange
 from holdfast_partition_processor.invoker.followers import Followers
@@ -53,6 +54,7 @@ class Dispatcher:
         exchange: Exchange,
         pipelines: Pipelines,
         followers: Followers,
+        hold: RequestHold,
     ) -> None:
         self._host = host
         self._spans = spans
@@ -69,6 +71,7 @@ class Dispatcher:
         self._exchange = exchange
         self._pipelines = pipelines
         self._followers = followers
+        self._hold = hold
         self._sends = capacity.sends
         self._loop = asyncio.get_running_loop()
 
@@ -85,6 +88,10 @@ class Dispatcher:
                 return
         is_paused = attempt.must_suspend or (attempt.is_inherited and self._host.is_stopped(invocation))
         if is_paused and self._hold_back(attempt, resolved.deployment):
+            return
+        if self._hold.is_on and resolved.deployment.is_request_response:
+            self._hold.add(attempt, self._open_with_room)
+            attempt.take_stream().wire.reset(ABORTED, attempt.shortage)
             return
         if reason := _needs_invitation(attempt):
             self._hand_backs.take_back(attempt, reason)

@@ -19,6 +19,7 @@ from holdfast_partition_processor.invoker.attempt.continuations import Continuat
 from holdfast_partition_processor.invoker.attempt.host import InvokerHost
 from holdfast_partition_processor.invoker.attempt.inactivity import InactivityMonitor
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.request_hold import RequestHold
 from holdfast_partition_processor.invoker.failures import crash_blame, refusals
 from holdfast_partition_processor.invoker.failures.failure_policy import FailurePolicy
 from holdfast_partition_processor.invoker.failures.step_retries import OpenRetries, StepRetries
@@ -70,6 +71,7 @@ class Exchange:
         stops: DetachedStops,
         threads: ThreadWatches,
         left_threads: LeftThreadWatches,
+        hold: RequestHold,
         on_tick: Callable[[], None],
     ) -> None:
         self.unreachable: set[str] = set()
@@ -90,7 +92,7 @@ class Exchange:
         self._threads = threads
         self._left_threads = left_threads
         self._loop = asyncio.get_running_loop()
-        self._continuations = Continuations(host, opener, sends, retries.close)
+        self._continuations = Continuations(host, opener, sends, hold, retries.close)
         self.inactivity = InactivityMonitor(
             attempts=roster.active,
             tick_seconds=options.tick_seconds,

@@ -60,7 +60,7 @@ async def test_a_stop_releases_the_held_commands_before_anything_closes(
 ) -> None:
     node = await Node.start(load(None, {}, {"node.data_dir": str(tmp_path), "listen.port_base": 0}))
     events, retire = [], node.log.retire
-    monkeypatch.setattr(node.log, "retire", lambda: events.append("retired") or retire())
+    monkeypatch.setattr(node.log, "retire", lambda **given: events.append("retired") or retire(**given))
     node._host._send_loop.held[-1] = lambda: events.append("released")
 
     await node.stop()

@@ -262,6 +262,20 @@ def test_a_retiring_node_transfers_all_its_leaderships() -> None:
     cluster.until(lambda: cluster.leader(1) not in (None, retiring))
 
 
+def test_a_retiring_node_keeps_a_leadership_until_it_is_told_otherwise() -> None:
+    cluster = Cluster(partitions=2)
+    retiring = cluster.elect()
+    cluster.elect(1)
+    cluster.run(1)
+    leader_of(cluster, 1).transfer_leadership(retiring)
+    cluster.until(lambda: cluster.leader(1) == retiring)
+    cluster.nodes[retiring].log.retire(keeping={0})
+    cluster.run(5)
+    assert (cluster.leader(0), cluster.leader(1) in (None, retiring)) == (retiring, False)
+    cluster.nodes[retiring].log.retire()
+    cluster.until(lambda: cluster.leader(0) not in (None, retiring))
+
+
 def test_a_new_node_replaces_a_member() -> None:
     cluster = loaded()
     node = joined(cluster, "d")

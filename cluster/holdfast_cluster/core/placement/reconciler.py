@@ -32,7 +32,7 @@ from holdfast_cluster.core.coordination.metadata import (
     StaleView,
 )
 from holdfast_cluster.core.placement.contacts import Contacts
-from holdfast_cluster.core.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, next_step
+from holdfast_cluster.core.placement.group_steps import ChangeMembers, GroupState, HandOver, Step, Wait, next_step
 from holdfast_cluster.core.placement.planner import plan
 from holdfast_log.network.messages import SpaceLevel
 from holdfast_log.node.log_node import LogNode
@@ -87,15 +87,19 @@ class Reconciler:
         contacts: Contacts,
         clock_ms: Callable[[], int],
         current_steps: dict[int, str],
+        prepare_hand_over: Callable[[int], bool] = lambda partition: True,
         options: ReconcilerOptions | None = None,
     ) -> None:
-        """In ``current_steps``, it describes what it is doing to each partition that this node leads and moves."""
+        """In ``current_steps``, it describes what it is doing to each partition that this node leads and moves.
+
+        ``prepare_hand_over`` is called in each pass until it returns True, and only then does the leadership move."""
         self.current_steps = current_steps
         self._node = node
         self._log = log
         self._host = host
         self._metadata = metadata
         self._contacts = contacts
+        self._prepare_hand_over = prepare_hand_over
         self._clock_ms = clock_ms
         self.options = options or ReconcilerOptions()
         self._tasks: list[asyncio.Task[None]] = []
@@ -200,6 +204,8 @@ class Reconciler:
     def _take_step(self, replica: Replica, desired: DesiredPlacement) -> None:
         partition = replica.partition
         step = next_step(self._state(replica), desired)
+        if isinstance(step, HandOver) and not self._prepare_hand_over(partition):
+            step = Wait(f"leadership will move to {step.to} once the open requests to apps have ended")
         try:
             self._carry_out(replica, step)
             description = step.description

@@ -22,6 +22,7 @@ from holdfast_partition_processor.invoker.attempt.attempt import OPEN, Attempt
 from holdfast_partition_processor.invoker.attempt.attempt_opening import Opener
 from holdfast_partition_processor.invoker.attempt.attempt_stream import RequestResponse
 from holdfast_partition_processor.invoker.attempt.host import InvokerHost
+from holdfast_partition_processor.invoker.attempt.request_hold import RequestHold
 from holdfast_partition_processor.model.invocation import Invocation
 
 
@@ -37,11 +38,17 @@ class Continuations:
     """Parks and continues the attempts of one partition. ``close_retries`` forgets an attempt's failed steps."""
 
     def __init__(
-        self, host: InvokerHost, opener: Opener, sends: Budget, close_retries: Callable[[Attempt], None]
+        self,
+        host: InvokerHost,
+        opener: Opener,
+        sends: Budget,
+        hold: RequestHold,
+        close_retries: Callable[[Attempt], None],
     ) -> None:
         self._host = host
         self._opener = opener
         self._sends = sends
+        self._hold = hold
         self._close_retries = close_retries
 
     def park(self, attempt: Attempt) -> None:
@@ -61,6 +68,10 @@ class Continuations:
             return
         stream = attempt.stream
         assert isinstance(stream, RequestResponse)
+        # The next leader would count an at-most-once step that was allowed to start as begun.
+        if self._hold.is_on and not stream.allowed_starts():
+            self._hold.add(attempt, self._continue)
+            return
         row = self._host.read_invocation(attempt.invocation.id)
         assert row is not None, "an invocation with an open attempt exists"
         assert attempt.resolved is not None

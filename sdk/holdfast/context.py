@@ -326,8 +326,7 @@ class Step(Protocol):
     * a change that a parallel step has made. The replay loses that, and the app logs a warning if entries were added;
     * mutable data that the handler has added since the step began, and its change of a table or a large value;
     * a value that is too large to compare, or may hide its state, like a database cursor or a compressor. If such an
-      object never changes, create it at module level or make it a resource;
-    * all data of a step that began alone, and fails beside the steps of a cancellation's cleanup.
+      object never changes, create it at module level or make it a resource.
 
     A retry with unchanged data waits for up to five minutes while the failed execution has left a task or a thread
     running. That includes any thread which the process has gained since the step began. The data is then compared anew.

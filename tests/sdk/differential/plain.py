@@ -272,11 +272,11 @@ class PlainInterpreter(QuickCallees):
     async def shield(self, name: str, seconds: int, part: Program) -> Any:
         self._rule.shielded.append(inner := self._start(part))
         try:
+            if isinstance(inner, Task):
+                self._rule.check_work()
             return await asyncio.shield(inner)
         finally:
             self._rule.shielded.remove(inner)
-            if self._rule.has_refused and inner.cancelled():
-                self._trace.obstacles.add(Obstacle.REFUSED_IN_SHIELD)
 
 
 def run_on_asyncio(case: Case) -> Trace:

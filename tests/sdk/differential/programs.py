@@ -41,7 +41,6 @@ class Obstacle(Enum):
     TAKEN_FOR_TIMEOUT = "asyncio loses the cancellation in a timeout that has expired and was survived"
     BACKGROUND_WORK = "the cancellation also stops the steps and calls that asyncio would not pass it on to"
     CLEANUP_UNDER_WAY = "the cancellation spares the steps and calls that cleanup has begun"
-    REFUSED_IN_SHIELD = "a shield turns the refusal of its task into a plain CancelledError"
     IGNORED = "a task that goes on after a refusal gets an error that `except Cancelled` does not catch"
 
 

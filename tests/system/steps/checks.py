@@ -69,11 +69,6 @@ def _may_see_changes(program: Program, step: Step) -> bool:
     return step.changed_by in ("task", "thread") and _may_have_neighbours(program, step)
 
 
-def _is_unproven(step: Step) -> bool:
-    """A step that fails during a cleanup may have begun uncompared."""
-    return not step.only_reads or step.pace == "until cleanup"
-
-
 def _has_lost_its_permit(program: Program) -> bool:
     """A thread keeps its permits, so no replay can begin beside one that hangs under a limit of 1."""
     return program.guard == "limit" and any(step.pace == "hangs" and not step.is_async for step in program.steps)
@@ -84,7 +79,7 @@ def _ending(program: Program, ledger: Ledger) -> Faults:
         return
     awaited = {step.awaits for step in program.steps}
     blocking = [step for step in program.steps if step.name in awaited and not ledger.find("booked", step.name)]
-    if ledger.outcome == "held" and any(_is_unproven(step) and ledger.find("failed", step.name) for step in blocking):
+    if ledger.outcome == "held" and any(not step.only_reads and ledger.find("failed", step.name) for step in blocking):
         return
     expected = "cancelled" if program.cancelled_step else "failed" if program.fails else "succeeded"
     if ledger.outcome != expected:
@@ -213,10 +208,9 @@ def _summary(program: Program, ledger: Ledger) -> dict[str, object]:
 def changes(program: Program, earlier: Ledger, ledger: Ledger) -> Faults:
     """Yield what differs from the earlier ledger, if that is correct.
 
-    That release let a retry run although its step had changed a closure or a default, or had begun uncompared.
-    Such a retry now waits."""
+    That release let a retry run although its step had changed a closure or a default. Such a retry now waits."""
     bound = [step for step in program.steps if step.argument in (*DEFAULTS, "closure")]
-    has_changed = any(step.changed_by for step in bound) or any(step.pace == "until cleanup" for step in program.steps)
+    has_changed = any(step.changed_by for step in bound)
     if has_changed and ledger.outcome in ("held", "without a permit"):
         return
     if earlier.outcome not in ("held", "without a permit") and not any(faults_of(program, earlier)):

@@ -126,6 +126,10 @@ class AsyncRunner:
     def is_behind_shield(self) -> bool:
         return bool(self._loop.shields) and self.cancellation.would_spare(self.task_serial)
 
+    @property
+    def has_shields(self) -> bool:
+        return bool(self._loop.shields)
+
     def shield_test(self) -> Callable[[Any], bool]:
         shielded, tasks = ShieldedWork.now(self._loop), self._loop.live_tasks()
         shielded.note_waits_of_tasks(tasks)

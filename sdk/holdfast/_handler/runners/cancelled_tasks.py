@@ -20,6 +20,9 @@ from holdfast._handler.runners.tasks import DurableTask
 
 _RUN_TASKS = InvocationLoop.run.__code__
 
+LATE_TASKS_MAX = 1_000
+"""Most tasks that cancelled code may create before it is refused itself, since it may ignore their errors for ever."""
+
 
 class CancelledTasks:
     """Create it when the first cancellation is raised."""
@@ -28,6 +31,7 @@ class CancelledTasks:
         self, journal: Journal, loop: InvocationLoop, cancellation: TaskCancellation, rule: CleanupOnly
     ) -> None:
         self._rule = rule
+        self._late_tasks = 0
         self._journal = journal
         self._loop = loop
         self._cancellation = cancellation
@@ -41,6 +45,9 @@ class CancelledTasks:
             task.follows_cancellation = True
         elif creator is asyncio.current_task(self._loop) and self._is_stopped(creator):
             task.note_cancellation()
+            self._late_tasks += 1
+            if self._late_tasks > LATE_TASKS_MAX:
+                self._check_work()
 
     def _check_work(self) -> None:
         task = asyncio.current_task(self._loop)

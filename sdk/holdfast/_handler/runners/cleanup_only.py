@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from enum import IntEnum, auto
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, cast
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.location import caller
@@ -105,4 +105,4 @@ class _WithoutException(type):
 
 @cached_by_class
 def _not_an_exception(kind: type[Any]) -> type[BaseException]:
-    return _WithoutException(kind.__name__, (kind,), {"__module__": kind.__module__})
+    return cast("type[BaseException]", _WithoutException(kind.__name__, (kind,), {"__module__": kind.__module__}))

@@ -311,6 +311,8 @@ class InvocationLoop(CustomLoop):
         future: asyncio.Future[Any] = asyncio.Future(loop=self)
         inner = shielded_future(sys._getframe(1))  # pyright: ignore[reportPrivateUsage]
         if inner is not None:
+            if isinstance(inner, DurableTask) and inner.is_too_late:  # The shield would hide the class of its refusal.
+                self._clock.check_work()
             self.shields[future] = inner
             future.add_done_callback(self.shields.pop)
         else:
@@ -361,10 +363,10 @@ class InvocationLoop(CustomLoop):
             task.creator, task.was_shielded = parent.serial, parent.was_shielded
             if running_cleanup(InvocationLoop.run.__code__):
                 task.is_cleanup = True
-            if self.on_task is not None:
-                self.on_task(task, parent)
         self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.
+        if self.on_task is not None and isinstance(parent, DurableTask):
+            self.on_task(task, parent)
         return task
 
     def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:

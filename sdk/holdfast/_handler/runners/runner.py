@@ -197,6 +197,11 @@ class Runner(Protocol):
         """Whether ``asyncio.shield`` would keep a cancellation from the running code if one came now."""
         ...
 
+    @property
+    def has_shields(self) -> bool:
+        """Whether ``asyncio.shield`` protects any work, which may therefore run beside a cancellation's cleanup."""
+        ...
+
     def shield_test(self) -> Callable[[Any], bool]:
         """Return a test for whether a `Waiter` belongs to work that a shield protects now."""
         ...

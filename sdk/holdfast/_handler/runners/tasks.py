@@ -188,6 +188,11 @@ class DurableTask(asyncio.Task[T]):
         """Whether it was asked to stop, by the invocation's cancellation or another. It may still be cleaning up."""
         return self.request is not None or self.cancelling() > 0
 
+    @property
+    def is_too_late(self) -> bool:
+        """Whether the cancellation has not reached it, but applies to it all the same."""
+        return self.request is None and self.notice is not Notice.NONE
+
     def note_cancellation(self) -> None:
         self.notice = max(self.notice, Notice.CANCELLED)
 

@@ -86,6 +86,7 @@ class ThreadRunner:
     task_serial = 0
     is_shielded = False
     is_behind_shield = False
+    has_shields = False
 
     def __init__(
         self,

@@ -9,7 +9,7 @@ import pytest
 from holdfast import Cancelled, Context, Event, Service, TerminalError, VirtualObject, Workflow, saga
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import CLEANUP_RULES, rules_field
-from holdfast._handler.runners import cleanup_only
+from holdfast._handler.runners import cancelled_tasks, cleanup_only
 from holdfast.testing import Engine
 
 CANCELLED = "409 cancelled"
@@ -350,6 +350,18 @@ async def refund_for_tasks(ctx: Context) -> None:
         raise
 
 
+async def refund_for_a_shield(ctx: Context) -> None:
+    try:
+        try:
+            await ctx.sleep(100)
+        except TerminalError:
+            await ctx.run(note, "no mail")
+        await asyncio.shield(send_mail(ctx))
+    except TerminalError:
+        await ctx.run(note, "refund")
+        raise
+
+
 async def refund_if_cancelled(ctx: Context) -> str:
     try:
         await optional_mails(ctx)
@@ -379,7 +391,15 @@ def blocking_refund(ctx: Context) -> str:
 
 @pytest.mark.parametrize(
     "code",
-    [refund_and_raise, refund_and_return, refund_for_tasks, refund_if_cancelled, refund_in_a_saga, blocking_refund],
+    [
+        refund_and_raise,
+        refund_and_return,
+        refund_for_tasks,
+        refund_for_a_shield,
+        refund_if_cancelled,
+        refund_in_a_saga,
+        blocking_refund,
+    ],
 )
 async def test_a_refund_around_a_clause_that_goes_on_runs_once(play, code):
     assert await play(code) == ["no mail", "refund", CANCELLED]
@@ -402,6 +422,18 @@ async def test_an_endless_loop_ends_whatever_it_catches(play, caught, monkeypatc
                 raise
 
     assert await play(code) == ["undo", CANCELLED]
+
+
+async def test_an_endless_loop_ends_although_it_ignores_the_errors_of_its_tasks(play, monkeypatch):
+    monkeypatch.setattr(cancelled_tasks, "LATE_TASKS_MAX", 20)
+
+    async def code(ctx: Context) -> None:
+        await swallow(ctx)
+        for _ in range(100):
+            await asyncio.gather(send_mail(ctx), return_exceptions=True)
+        note("went on for ever")
+
+    assert await play(code) == [CANCELLED]
 
 
 async def test_a_plain_handler_that_ignores_every_cancellation_ends(play):

@@ -201,6 +201,11 @@ class AwaitedCalls:
     def running(self) -> list[Job]:
         return [each.job for each in self.open if each.call.running()]
 
+    @property
+    def unfinished(self) -> list[Job]:
+        """Those that run, and those that still wait for a thread."""
+        return [each.job for each in self.open if not each.call.done()]
+
     def stop(self, task: asyncio.Task[Any], coroutine: object, interrupt: Callable[[], None]) -> None:
         """Ask the threads to stop, and call ``interrupt`` when the step's present wait is over."""
         # Unlike `_Call.cancel`, this abandons no running call.
@@ -332,6 +337,7 @@ class _Call(Future[T]):
         if self._pool.serves(running_loop()):
             if self._pool.is_waiting(self.job):
                 self._pool.release(self.job)
+                self.job.end()
             elif self.running():
                 self.job.abandon()
                 self._on_abandoned(self.job)

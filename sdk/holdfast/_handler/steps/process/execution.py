@@ -342,6 +342,7 @@ class Execution:
 
     def _task_ended(self, task: asyncio.Task[Any]) -> None:
         self._task = self._coroutine = None
+        self._leave_threads()
         error: BaseException | None
         try:
             error = task.exception()
@@ -361,6 +362,14 @@ class Execution:
             clear_ended_frames(error)
         if self._is_called:
             COLLECTOR.after_step_on_loop()
+
+    def _leave_threads(self) -> None:
+        """Count the calls that outlive the execution as its leftovers. Nothing cancels them, as behind a shield."""
+        if (pool := self._context.get(STEP_POOL)) is not None and pool.awaited is not None:
+            step = self._step
+            for job in pool.awaited.unfinished:
+                step.invocation.may_offer = False  # The node must learn of the thread before the run ends.
+                self._facilities.abandoned.add_awaited(step.invocation, step.completion_id, step.name, job)
 
     def _leftovers(self) -> list[Job]:
         return self._facilities.abandoned.awaitable_jobs(self._step.invocation.id, (self._step.completion_id,))

@@ -176,6 +176,7 @@ class GuardedExecution(Execution):
         except TimeoutError as error:
             if self._is_called:
                 await asyncio.sleep(0)  # A call that the step has only just cancelled counts after one turn.
+            self._leave_threads()
             await self._wait_for_threads(error)
             self._warn_unless_awaited()
             self._expect_late_success()
@@ -183,6 +184,7 @@ class GuardedExecution(Execution):
         except (SystemExit, KeyboardInterrupt) as error:
             raise wrap_exit(error) from error
         finally:
+            self._leave_threads()  # before the permits are released
             facilities.stalls.forget(self)
             self._release_thread()
 

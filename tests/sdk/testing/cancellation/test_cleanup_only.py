@@ -196,14 +196,14 @@ async def in_tasks_of_a_clause(ctx):
         await ctx.run(note, "refund")
 
     async def start():
-        await asyncio.create_task(refund())
+        return asyncio.create_task(refund())
 
     task = None
     try:
         await ctx.sleep(100)
     except Cancelled:
         task = asyncio.create_task(start())
-    await task
+    await (await task)
 
 
 async def in_finally(ctx):
@@ -243,7 +243,7 @@ async def in_a_task_that_the_clause_needs(ctx):
         await task
 
 
-async def in_a_task_that_a_group_needs(ctx):
+async def in_a_task_that_a_group_needs(ctx, has_group=True):
     async def consume():
         await ctx.run(note, await queue.get())
 
@@ -257,8 +257,23 @@ async def in_a_task_that_a_group_needs(ctx):
     queue = asyncio.Queue()
     task = asyncio.create_task(consume())
     with suppress(Cancelled):
+        if not has_group:
+            await asyncio.gather(work())
         async with asyncio.TaskGroup() as group:
             group.create_task(work())
+
+
+async def in_a_task_that_a_gather_needs(ctx):
+    await in_a_task_that_a_group_needs(ctx, has_group=False)
+
+
+async def in_the_exit_of_a_framework(ctx):
+    framework = {"__name__": "pydantic_ai.run", "refund": lambda: ctx.run(note, "refund")}
+    source = "class Run:\n async def __aenter__(self): ...\n async def __aexit__(self, *_): await refund()"
+    exec(source, framework)  # noqa: S102 - a framework is known by its module
+    with suppress(Cancelled):
+        async with framework["Run"]():
+            await ctx.sleep(100)
 
 
 @pytest.mark.parametrize(
@@ -272,6 +287,8 @@ async def in_a_task_that_a_group_needs(ctx):
         in_a_shielded_task,
         in_a_task_that_the_clause_needs,
         in_a_task_that_a_group_needs,
+        in_a_task_that_a_gather_needs,
+        in_the_exit_of_a_framework,
     ],
 )
 async def test_cleanup_runs(play, body):
@@ -403,6 +420,21 @@ def blocking_refund(ctx: Context) -> str:
 )
 async def test_a_refund_around_a_clause_that_goes_on_runs_once(play, code):
     assert await play(code) == ["no mail", "refund", CANCELLED]
+
+
+async def test_the_clause_of_a_helper_that_returns_does_not_run_again(play):
+    async def try_to_mail(ctx) -> bool:
+        try:
+            await ctx.sleep(100)
+        except TerminalError:
+            await ctx.run(note, "no mail")
+            return False
+        return True
+
+    async def code(ctx: Context) -> int:
+        return sum([await try_to_mail(ctx) for _ in range(3)])
+
+    assert await play(code) == ["no mail", CANCELLED]
 
 
 @pytest.mark.parametrize("caught", [Exception, Cancelled, asyncio.CancelledError])

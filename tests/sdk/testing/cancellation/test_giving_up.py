@@ -6,12 +6,13 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast import Cancelled, Context, Service, TerminalError, saga
+from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, saga
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.attempt.left_steps import LeftSteps
 from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast.adapters import FrameworkRun
 from holdfast.testing import Engine
 from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import until
@@ -172,7 +173,11 @@ async def test_a_step_of_a_saga_or_its_callee_finishes(is_callee):
     assert hotel.ledger == ["fallback", "booked"]
 
 
-async def test_a_plain_handler_interrupts_a_step_by_cancelling_its_future():
+@pytest.mark.parametrize(("is_earlier", "ledger"), [(False, ["hung up", "fallback"]), (True, ["fallback", "booked"])])
+async def test_a_plain_handler_interrupts_a_step_by_cancelling_its_future(is_earlier, ledger, request):
+    if is_earlier:
+        request.getfixturevalue("previous_release")
+
     async def until_asked() -> None:
         await until(hotel.is_asked.is_set)
 
@@ -181,11 +186,14 @@ async def test_a_plain_handler_interrupts_a_step_by_cancelling_its_future():
         ctx.run(until_asked).result()
         booking.cancel()
         ctx.run(note, "fallback").result()
+        hotel.answers.set()
+        ctx.signal("never", None).result()
 
     services, handler = served(code)
     async with Engine(services, replay="never") as engine:
-        await engine.call(handler)
-    assert hotel.ledger == ["hung up", "fallback"]
+        await engine.send(handler)
+        await until(lambda: len(hotel.ledger) == 2)
+    assert hotel.ledger == ledger
 
 
 async def test_the_wait_for_a_coroutine_that_ignores_its_interruption_is_limited(monkeypatch):
@@ -222,6 +230,17 @@ async def failed_group(ctx, step):
         group.create_task(ctx.run(decline))
 
 
+async def failed_graph(ctx, step):
+    async def node(function):
+        await ctx.run(function)
+
+    with FrameworkRun().entered():
+        sibling, failing = asyncio.create_task(node(step)), asyncio.create_task(node(decline))
+        await asyncio.wait([failing])
+        sibling.cancel()
+        await failing
+
+
 async def failed_gather(ctx, step):
     await asyncio.gather(ctx.run(step), ctx.run(decline))
 
@@ -231,6 +250,7 @@ async def failed_gather(ctx, step):
     [
         (failed_group, book, "hung up"),
         (failed_group, book_in_a_thread, "booked"),
+        (failed_graph, book_in_a_thread, "booked"),
         (failed_gather, book, "booked"),
         (failed_gather, book_in_a_thread, "booked"),
     ],
@@ -260,14 +280,44 @@ async def test_a_handler_that_goes_on_after_a_failed_gather_is_not_delayed():
         except TerminalError:
             await ctx.run(note, "reported")
         try:
-            hotel.answers.set()
+            await ctx.run(note, "tried")
         finally:
-            await booking
+            await ctx.run(note, "tidied")
+        hotel.answers.set()
+        await booking
 
     services, handler = served(code)
     async with Engine(services, replay="never") as engine:
         await engine.call(handler)
-    assert hotel.ledger == ["reported", "booked"]
+    assert (hotel.ledger, hotel.has_follower) == (["reported", "tried", "tidied", "booked"], False)
+
+
+async def test_a_shielded_step_that_began_alone_is_retried_during_the_cleanup_that_waits_for_it():
+    async def export(rows: list[int]) -> None:
+        hotel.is_asked.set()
+        await until(hotel.answers.is_set)
+        await note("exported" if hotel.ledger else "failed")
+        if hotel.ledger == ["failed"]:
+            raise ConnectionError
+
+    async def clean_up() -> None:
+        hotel.answers.set()
+        await until(lambda: "exported" in hotel.ledger)
+
+    async def code(ctx: Context) -> None:
+        try:
+            await asyncio.shield(ctx.step(retry=RetryPolicy(initial_interval=0.001))(export, [1]))
+        finally:
+            await ctx.run(clean_up)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(hotel.is_asked.is_set)
+        await run.cancel()
+        await until(lambda: hotel.ledger)
+        await pass_time(engine, 2)
+        await until(lambda: "exported" in hotel.ledger)
 
 
 async def test_many_steps_wait_for_many_others_with_one_check_for_each_that_ends(monkeypatch):

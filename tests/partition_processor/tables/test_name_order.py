@@ -101,7 +101,7 @@ async def test_the_order_follows_changes_and_an_earlier_view_keeps_its_own(store
             change(rng, [store, reference], groups, subs)
         while store.durable_index < index or store.is_dirty:
             store.write_back(index)
-            await store._writing
+            await asyncio.wait([store._writing])  # A bare await would not run its callback if it is done already.
         for _ in range(20):
             compare(rng, store, reference, groups, subs)
         assert {group: list(earlier.scan(STATE, group)) for group in groups} == rows

@@ -72,7 +72,8 @@ def current_task() -> Task:
 class CleanupRule:
     """After the cancellation, only cleanup and shielded tasks begin work. Anything else is cancelled again.
 
-    A task that asyncio does not pass the cancellation on to goes on while its creator cleans up."""
+    A task that asyncio does not pass the cancellation on to goes on while its creator cleans up. Holdfast allows
+    that only if the cleanup waits for tasks, so such cases are not compared."""
 
     def __init__(self, trace: Trace) -> None:
         self._trace = trace
@@ -105,7 +106,10 @@ class CleanupRule:
         if task.is_callee or task.cleanups or task.is_of_cleanup or (task.is_shielded and not task.is_reached):
             return True
         keeper = next((each for each in task.lineage() if each.is_reached), self.main)
-        return keeper is not task and (keeper.done() or keeper.is_leaving or not keeper.is_told)
+        is_left_to_keeper = keeper is not task and (keeper.done() or keeper.is_leaving or not keeper.is_told)
+        if is_left_to_keeper and not keeper.done():
+            self._trace.obstacles.add(Obstacle.BACKGROUND_TASK)
+        return is_left_to_keeper
 
     def check_work(self) -> None:
         task = current_task()

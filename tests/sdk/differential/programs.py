@@ -40,6 +40,7 @@ class Obstacle(Enum):
     FAILED_GROUP = "a task group fails after the cancellation: asyncio drops the cancellation, Holdfast adds it"
     TAKEN_FOR_TIMEOUT = "asyncio loses the cancellation in a timeout that has expired and was survived"
     BACKGROUND_WORK = "the cancellation also stops the steps and calls that asyncio would not pass it on to"
+    BACKGROUND_TASK = "a task that the cancellation has not reached begins work during the cleanup"
     CLEANUP_UNDER_WAY = "the cancellation spares the steps and calls that cleanup has begun"
     IGNORED = "a task that goes on after a refusal gets an error that `except Cancelled` does not catch"
 

@@ -115,17 +115,6 @@ def is_programming_error(error: BaseException) -> bool:
     return isinstance(error, UsageError | NotDurable) and not isinstance(error.__cause__, BusyLoop)
 
 
-def is_group_failure(error: BaseException | None) -> bool:
-    """Return whether the error is an exception group, as a task group raises, or was raised while one was handled."""
-    seen: set[int] = set()
-    while error is not None and id(error) not in seen:
-        if isinstance(error, BaseExceptionGroup):
-            return True
-        seen.add(id(error))
-        error = error.__context__
-    return False
-
-
 def with_advice(error: BaseException) -> BaseException:
     """Replace an error with which the SDK has rejected its use by a UsageError that names the user's line."""
     is_unknown_operation = type(error) is AttributeError and isinstance(error.obj, Context | DurableFuture)

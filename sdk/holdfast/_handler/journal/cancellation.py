@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from types import CodeType
 from typing import Any, Protocol
 
 import msgspec
@@ -109,12 +110,14 @@ class Cancellation(msgspec.Struct, eq=False):
     """The digits of each ``ctx.uuid()`` that a refused step or call was passed, for the marks of their undos."""
     guard: Callable[[], None] | None = None
     """Set once one has been raised. It raises again unless the running code is cleanup; see `cleanup_only`."""
+    on_handler: Callable[[CodeType, int, BaseException], None] | None = None
+    """Set with it. Called before such an error enters the exception handler at an offset of some code."""
     has_refused_work: bool = False
     """Whether it has done so to code that had caught the cancellation. The handler must not succeed then."""
     _latest: pb.Notification | None = None
 
-    def set_guard(self, guard: Callable[[], None]) -> None:
-        self.guard = guard
+    def set_guard(self, guard: Callable[[], None], on_handler: Callable[[CodeType, int, BaseException], None]) -> None:
+        self.guard, self.on_handler = guard, on_handler
 
     def check_work(self) -> None:
         """Call this before the handler begins work or a wait. Its own state and attributes are no work."""
@@ -163,7 +166,7 @@ class Cancellation(msgspec.Struct, eq=False):
     def close(self) -> None:
         """Drop the gate, the stop and the guard, which refer to the journal."""
         if self.gate is not None or self.delivered:  # Writing a struct's field is slow.
-            self.gate = self.stop = self.guard = None
+            self.gate = self.stop = self.guard = self.on_handler = None
 
     @property
     def received(self) -> int:

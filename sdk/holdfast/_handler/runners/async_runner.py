@@ -23,7 +23,6 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import CLEANUP_RULES, TASK_RULES, VARIABLE_RULES
 from holdfast._handler.runners.cancelled_tasks import CancelledTasks
 from holdfast._handler.runners.cleanup_code import CleanupCall, running_cleanup
-from holdfast._handler.runners.cleanup_only import CleanupOnly
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.ending import as_cancelled, ends_as_cancelled, is_retried, may_raise_cancellation
@@ -274,7 +273,7 @@ class AsyncRunner:
         if cancellation.is_requested and may_raise_cancellation(journal, self._loop.invocation, self._calls):
             cancellation.take_request()
             if cancellation.guard is None and journal.rules >= CLEANUP_RULES:
-                CancelledTasks(journal, self._loop, self.cancellation, CleanupOnly(self._loop.invocation, journal))
+                CancelledTasks(journal, self._loop, self.cancellation)
             if cancellation.stop is None or self.cancellation.has_cancelled:
                 self._cancel(main)
             else:

@@ -1,7 +1,7 @@
 """Decides which tasks of a cancelled ``async def`` handler may begin work; see `cleanup_only`.
 
 Besides cleanup itself, those are the tasks that it creates, and shielded ones. A task that the cancellation has not
-reached is left to its creator, whose cleanup may need it. It goes on until the creator has left that cleanup.
+reached is left to its creator, whose cleanup may need it. It goes on only while that cleanup waits for other tasks.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.runners.cleanup_code import is_leaving, running_frames, waiting_frames
-from holdfast._handler.runners.cleanup_only import CleanupOnly, Notice
+from holdfast._handler.runners.cleanup_code import is_handling, is_leaving, running_frames, waiting_frames
+from holdfast._handler.runners.cleanup_only import CleanupOnly
 from holdfast._handler.runners.loop import InvocationLoop
+from holdfast._handler.runners.runner import DurableFuture
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import DurableTask
+from holdfast_proto.system.asyncio_internals import awaited_future, gathered_futures
 
 _RUN_TASKS = InvocationLoop.run.__code__
 
@@ -27,17 +29,19 @@ LATE_TASKS_MAX = 1_000
 class CancelledTasks:
     """Create it when the first cancellation is raised."""
 
-    def __init__(
-        self, journal: Journal, loop: InvocationLoop, cancellation: TaskCancellation, rule: CleanupOnly
-    ) -> None:
-        self._rule = rule
-        self._late_tasks = 0
+    def __init__(self, journal: Journal, loop: InvocationLoop, cancellation: TaskCancellation) -> None:
+        self._rule = CleanupOnly(loop.invocation, journal, self._serial_unless_late)
+        self._late_tasks: set[int] = set()  # The serials of those that cancelled code has created.
         self._journal = journal
         self._loop = loop
         self._cancellation = cancellation
         self._tasks = WeakValueDictionary(loop.live_tasks())
-        journal.cancellation.set_guard(self._check_work)
+        journal.cancellation.set_guard(self._check_work, self._rule.enter_handler)
         loop.on_task = self._note_task
+
+    def _serial_unless_late(self) -> int | None:
+        task = asyncio.current_task(self._loop)
+        return task.serial if isinstance(task, DurableTask) and task.serial not in self._late_tasks else None
 
     def _note_task(self, task: DurableTask[Any], creator: DurableTask[Any]) -> None:
         self._tasks[task.serial] = task
@@ -45,8 +49,8 @@ class CancelledTasks:
             task.follows_cancellation = True
         elif creator is asyncio.current_task(self._loop) and self._is_stopped(creator):
             task.note_cancellation()
-            self._late_tasks += 1
-            if self._late_tasks > LATE_TASKS_MAX:
+            self._late_tasks.add(task.serial)
+            if len(self._late_tasks) > LATE_TASKS_MAX:
                 self._check_work()
 
     def _check_work(self) -> None:
@@ -55,11 +59,13 @@ class CancelledTasks:
             return
         if self._rule.is_cleanup(frames := running_frames(_RUN_TASKS)):
             return
-        if task.serial:  # Its creator may never see the error.
+        if task.is_told:
+            raise self._rule.refuse(task.serial, self._cancellation.error(), frames)
+        creators = (waiting_frames(each.get_coro()) for each in self._creators(task))
+        if task.serial and not any(is_handling([*frames]) for frames in creators):  # They may never see the error.
             self._journal.cancellation.note_refused_work()
-        frames += [frame for creator in self._creators(task) for frame in waiting_frames(creator.get_coro())]
-        task.notice, error = self._rule.refuse(task.notice, self._cancellation.error(), frames)
-        raise error
+        task.note_cancellation()
+        raise self._cancellation.error()
 
     def _is_stopped(self, task: DurableTask[Any]) -> bool:
         """Return whether only its own cleanup may begin work. `step_stop` decides that for a task that is owed."""
@@ -69,9 +75,20 @@ class CancelledTasks:
         if _is_reached(task) or task.follows_cancellation:
             return _is_reached(task)
         creator = next((each for each in self._creators(task) if _is_reached(each) or each.follows_cancellation), None)
-        if creator is None or creator.notice is Notice.NONE:
+        if creator is None or _is_passing_on(creator):
             return False
-        return not is_leaving([*waiting_frames(creator.get_coro())])
+        return not is_leaving([*waiting_frames(creator.get_coro())]) or self._awaits_own_work(creator)
+
+    def _awaits_own_work(self, task: DurableTask[Any]) -> bool:
+        """Return whether it waits for an operation of the context, or for a task of its cleanup that does."""
+        awaited = awaited_future(task)
+        while awaited is not None and not isinstance(awaited, DurableFuture):
+            if isinstance(awaited, DurableTask):
+                awaited = awaited_future(awaited) if awaited.follows_cancellation else None
+            else:
+                unfinished = (each for each in gathered_futures(awaited) if not each.done())
+                awaited = next(unfinished, self._loop.shields.get(awaited))
+        return awaited is not None
 
     def _creators(self, task: DurableTask[Any]) -> Iterator[DurableTask[Any]]:
         """Yield the live ones, innermost first. The main task stands in for one that has ended."""
@@ -83,7 +100,14 @@ class CancelledTasks:
 
 
 def _is_reached(task: DurableTask[Any]) -> bool:
-    return task.request is not None or task.notice is not Notice.NONE
+    return task.request is not None or task.is_told
+
+
+def _is_passing_on(task: DurableTask[Any]) -> bool:
+    """Return whether it has yet to get the cancellation, because what it waits for is still cleaning up."""
+    awaited = awaited_future(task)
+    is_resuming = task.request is not None and awaited is not None and awaited.done()
+    return not (task.is_told or task.has_missed or is_resuming)
 
 
 def _works_for_cleanup(task: DurableTask[Any]) -> bool:

@@ -15,7 +15,7 @@ from types import AsyncGeneratorType, CodeType, FrameType
 from typing import Any, NamedTuple
 
 from holdfast._handler.diagnostics.location import OWNERS
-from holdfast._handler.runners.control_flow import catching_lines, handler_lines, has_ending_clause, raising_lines
+from holdfast._handler.runners.control_flow import catching_lines, handler_lines, raising_lines
 
 _EXITS = ("__exit__", "__aexit__")
 _FRAMEWORKS = ("anyio", "pydantic_ai", "pydantic_graph")
@@ -92,18 +92,6 @@ def is_handling(frames: Sequence[FrameType]) -> bool:
 def is_leaving(frames: Sequence[FrameType]) -> bool:
     """Like `is_handling`, and also true of a task group's exit, which waits for the cleanup of its tasks."""
     return is_handling(frames) or any(map(_is_exit_of_framework, frames))
-
-
-def meets_ending_clause(frames: Sequence[FrameType], handler: CodeType | None) -> bool:
-    """Return whether an error here may reach a user's ``except TerminalError`` that raises, or ends the ``handler``."""
-    own = (frame for frame in frames if OWNERS[frame.f_code.co_filename] is not None)
-    return any(has_ending_clause(it.f_code, it.f_lasti, may_return=it.f_code is handler) for it in own)
-
-
-def is_ending(frames: Sequence[FrameType], handler: CodeType | None) -> bool:
-    """Return whether these frames are in such a clause, in ``finally``, or in an exit."""
-    is_last = any(it.f_code is handler and it.f_lineno in raising_lines(handler, may_return=True) for it in frames)
-    return is_last or any(map(_is_in_cleanup_block, frames)) or _is_in_exit(frames)
 
 
 def _is_exit_of_sdk(frame: FrameType) -> bool:

@@ -1,10 +1,11 @@
 """Refuses work to a cancelled handler that is not cleaning up.
 
 ``except TerminalError`` and ``except Exception`` catch a cancellation, because refunds are written that way. A handler
-that leaves such a clause gets the cancellation again, in a form that the clause does not catch.
+that leaves such a clause gets the cancellation again, as a *refusal*: a `Cancelled` that is no Exception.
 
-That form would also pass a refund further out. So while a clause that ends the handler lies ahead, a refusal is a
-*reminder*: an ordinary `Cancelled`, for which only such a clause and other cleanup may begin work.
+That would also pass a refund further out, as around a loop that skips failed items. So a refusal becomes an Exception
+for each such clause that raises it again, or that returns and has not caught the cancellation before. The interpreter
+reports each handler that an error is about to enter, and the error's class is then changed.
 
 Nothing is recorded for a refusal. It follows from the handler's code and the journal, so a replay repeats it.
 """
@@ -13,78 +14,96 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Sequence
-from enum import IntEnum, auto
+from collections.abc import Callable, Sequence
+from functools import cache
 from types import CodeType, FrameType
 from typing import Any, cast
 
-from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.diagnostics.location import caller
+from holdfast._handler.attempt.invocation import Invocation, current
+from holdfast._handler.diagnostics.location import OWNERS, caller
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.runners.cleanup_code import is_ending, is_handling, meets_ending_clause
+from holdfast._handler.runners.cleanup_code import is_handling
+from holdfast._handler.runners.control_flow import Sequel, clause_entries, sequel_of_clause
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled, FinalError, TerminalError
 
 logger = SdkLogger()
 
-REMINDERS_MAX = 10_000
-"""Most reminders in one attempt. A loop that catches them may be endless, and does not yield to other handlers."""
-_IS_REMINDER = "_is_reminder"
-
-
-class Notice(IntEnum):
-    """What a task, or a ``def`` handler, has been told of the cancellation."""
-
-    NONE = auto()
-    """Its first refusal is an ordinary `Cancelled`."""
-    CANCELLED = auto()
-    """It has got that error, or was created afterwards by a task that had."""
-    REFUSED = auto()
-    """It has got one that ``except Exception`` does not catch."""
+_TOOL_IDS = (4, 3)
+"""Those that `sys.monitoring` does not reserve."""
 
 
 class CancellationIgnored(BaseException):
     """Ends a loop that goes on even after ``except Cancelled``. It is raised from the cancellation."""
 
 
+class _Refusal(BaseException):
+    """A base of both classes that a refusal can have."""
+
+    classes: tuple[type[Any], type[Any]]
+    """Without and with Exception among their bases."""
+
+
 class CleanupOnly:
     """Judges the running code of one attempt, once a cancellation has been raised in it."""
 
-    def __init__(self, invocation: Invocation, journal: Journal) -> None:
+    def __init__(self, invocation: Invocation, journal: Journal, task_serial: Callable[[], int | None]) -> None:
+        """``task_serial`` identifies the running task. It returns None for one that has never been allowed to work."""
         self._invocation = invocation
         self._journal = journal
-        assert invocation.active_attempt is not None, "the handler runs"
-        function = invocation.active_attempt.definition.function
-        self._handler: CodeType | None = getattr(inspect.unwrap(function), "__code__", None)
-        self._refusals = 0
+        self._task_serial = task_serial
+        self._entered: set[tuple[int, CodeType, int]] = set()  # the returning clauses that have caught one, by task
+        self._refused: set[int] = set()  # the tasks whose refusal no such clause has caught
+        self._has_warned = False
+        self._is_monitored = _monitor_handlers()
 
     def is_cleanup(self, frames: Sequence[FrameType]) -> bool:
         """`sys.exception` does not suffice: a coroutine that an error resumes does not see what its callers handle."""
         handled = sys.exception()
-        if getattr(handled, _IS_REMINDER, False):
-            return is_ending(frames, self._handler)
-        return (handled is not None and handled is not self._journal.outer_error) or is_handling(frames)
+        is_in_clause = handled is not None and handled is not self._journal.outer_error
+        return is_in_clause or is_handling(frames) or self._is_in_interceptor(frames)
 
-    def refuse(self, notice: Notice, error: Cancelled, frames: Sequence[FrameType]) -> tuple[Notice, BaseException]:
-        """Return the next notice, and what to raise. ``frames`` are all that the error may pass through."""
-        if notice is Notice.NONE:
-            return Notice.CANCELLED, error
-        self._note_refusal()
-        if notice is Notice.REFUSED:
+    def _is_in_interceptor(self, frames: Sequence[FrameType]) -> bool:
+        """An interceptor may record how the handler has ended. It can't make the handler itself go on."""
+        if (attempt := self._invocation.active_attempt) is None or self._task_serial() != 0:
+            return False
+        function = attempt.definition.function
+        own = [each.__code__ for each in (function, inspect.unwrap(function)) if hasattr(each, "__code__")]
+        return bool(own and attempt.definition.interceptors) and not any(frame.f_code in own for frame in frames)
+
+    def refuse(self, task: int, error: Cancelled, frames: Sequence[FrameType]) -> BaseException:
+        """Return what to raise in a task that has got the cancellation before."""
+        self._journal.cancellation.note_refused_work()
+        self._warn_once()
+        if task in self._refused:
             ignored = CancellationIgnored(error.message)
             ignored.__cause__ = error
-            return notice, ignored
-        if self._refusals <= REMINDERS_MAX and meets_ending_clause(frames, self._handler):
-            setattr(error, _IS_REMINDER, True)
-            return notice, error
-        final = BaseException.__new__(_not_an_exception(type(error)), *error.args)
-        vars(final).update(vars(error))
-        return Notice.REFUSED, final
+            return ignored
+        self._refused.add(task)
+        classes = _refusal_classes(type(error))
+        refusal = BaseException.__new__(classes[False], *error.args)
+        vars(refusal).update(vars(error), classes=classes)
+        if not self._is_monitored:  # Only the first clause can be served then.
+            entries = ((it.f_code, at) for it in reversed(frames) for at in clause_entries(it.f_code, it.f_lasti))
+            if (first := next((each for each in entries if _sequel(*each) is not None), None)) is not None:
+                self.enter_handler(*first, refusal)
+        return cast("BaseException", refusal)
 
-    def _note_refusal(self) -> None:
+    def enter_handler(self, code: CodeType, entry: int, error: BaseException) -> None:
+        """Note that a cancellation is about to enter a handler. Give a refusal the class for that."""
+        sequel, task = _sequel(code, entry), self._task_serial()
+        is_caught = sequel is Sequel.RAISES
+        if sequel is Sequel.RETURNS and task is not None and (task, code, entry) not in self._entered:
+            self._entered.add((task, code, entry))
+            self._refused.discard(task)
+            is_caught = True
+        if isinstance(error, _Refusal):
+            error.__class__ = error.classes[is_caught]
+
+    def _warn_once(self) -> None:
         invocation = self._invocation
-        if not (self._refusals or invocation.replaying):
+        if not (self._has_warned or invocation.replaying):
             logger.warning(
                 "%s is cancelled and can only clean up, so its operation in %s is refused: "
                 "put cleanup inside except or finally",
@@ -92,8 +111,33 @@ class CleanupOnly:
                 caller(),
                 extra={"holdfast": (invocation, True)},
             )
-        self._refusals += 1
-        self._journal.cancellation.note_refused_work()
+        self._has_warned = True
+
+
+def _sequel(code: CodeType, entry: int) -> Sequel | None:
+    """The clauses of the SDK and of the frameworks that it adapts hold no refunds."""
+    return None if OWNERS[code.co_filename] is None else sequel_of_clause(code, entry)
+
+
+@cache
+def _monitor_handlers() -> bool:
+    """Have `_on_handler` called from now on, and return whether that is possible. It is not in Python 3.11."""
+    monitoring: Any = getattr(sys, "monitoring", None)
+    tool = monitoring and next((each for each in _TOOL_IDS if monitoring.get_tool(each) is None), None)
+    if tool is None:
+        return False
+    monitoring.use_tool_id(tool, "holdfast")
+    monitoring.register_callback(tool, monitoring.events.EXCEPTION_HANDLED, _on_handler)
+    monitoring.set_events(tool, monitoring.events.EXCEPTION_HANDLED)
+    return True
+
+
+def _on_handler(code: CodeType, entry: int, error: BaseException, cancelled: type[Cancelled] = Cancelled) -> None:
+    """The whole process pays for this at each error that it handles. The interpreter's exit clears the globals."""
+    if isinstance(error, cancelled):
+        invocation, is_handler = current()
+        if is_handler and invocation is not None and (note := invocation.cancellation.on_handler) is not None:
+            note(code, entry, error)
 
 
 class _WithoutException(type):
@@ -104,5 +148,6 @@ class _WithoutException(type):
 
 
 @cached_by_class
-def _not_an_exception(kind: type[Any]) -> type[BaseException]:
-    return cast("type[BaseException]", _WithoutException(kind.__name__, (kind,), {"__module__": kind.__module__}))
+def _refusal_classes(kind: type[Any]) -> tuple[type[Any], type[Any]]:
+    name, bases, members = kind.__name__, (kind, _Refusal), {"__module__": kind.__module__}
+    return _WithoutException(name, bases, members), type(name, bases, members)

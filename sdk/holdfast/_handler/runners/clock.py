@@ -88,6 +88,13 @@ class HandlerClock(msgspec.Struct, eq=False):
         due_ms = None if self._due_ms is None else self._due_ms.get(completion_id)
         return due_ms is not None and due_ms <= self._node.now_ms() + length_ms
 
+    def seconds_to_timeout(self) -> float:
+        """Return the time until the first timeout that the handler has set, which may be infinite."""
+        timers = self._journal.completions.timers.items()
+        timeouts = (number for number, waiter in timers if getattr(waiter, "is_timeout", False))
+        due_ms = min((self._due_ms[number] for number in timeouts), default=inf) if self._due_ms else inf
+        return max(0, due_ms - self._node.now_ms()) / 1000
+
     def check_work(self) -> None:
         self._journal.cancellation.check_work()
 

@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import dis
 from collections.abc import Collection, Iterable, Iterator
+from enum import Enum, auto
 from functools import lru_cache
 from itertools import pairwise
 from math import inf
 from types import CodeType
-from typing import Any
+from typing import Any, cast
 
 _MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
 _NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_EXIT_AWAIT = 2
+"""The argument of GET_AWAITABLE at the end of an ``async with``."""
 _CANCELLATIONS = ("CancelledError", "BaseException")
 _CATCHING_ANY = (*_CANCELLATIONS, "Cancelled")
 _CATCHING = (*_CATCHING_ANY, "TerminalError", "Exception")
@@ -30,7 +33,8 @@ class _Handlers:
         self.instructions = [each for each in bytecode if each.opname not in ("NOP", "EXTENDED_ARG", "NOT_TAKEN")]
         self.targets = _exception_targets(bytecode)
         starts = [pair for pair in pairwise(self.instructions) if pair[0].opname == "PUSH_EXC_INFO"]
-        self._entries = {first.offset: self.targets[first.offset] for first, _ in starts}
+        self.entries = {first.offset: self.targets[first.offset] for first, _ in starts}
+        """The handler that begins at each such offset."""
         self.openings: dict[int, Any] = {self.targets[first.offset]: second for first, second in starts}
         """The second instruction of each handler."""
 
@@ -39,11 +43,16 @@ class _Handlers:
         for instruction in self.instructions:
             target = self.targets.get(instruction.offset)
             while target is not None and target not in handlers:  # The body of a `try` is no part of its handler.
-                target = self.targets.get(self._entries.get(target, target))
+                target = self.targets.get(self.entries.get(target, target))
             line = instruction.positions.lineno
             if target is not None and line is not None and instruction.opname not in ("PUSH_EXC_INFO", "RERAISE"):
                 lines.add(line)
         return frozenset(lines)
+
+    def entries_around(self, offset: int) -> Iterator[int]:
+        while (offset := self.targets.get(offset, -1)) >= 0:
+            if offset in self.entries:
+                yield offset
 
     def clauses(self, handler: int, classes: Collection[str]) -> Iterator[tuple[int, bool]]:
         """Yield the first line of each ``except`` clause, and whether it would catch one of the classes."""
@@ -87,17 +96,48 @@ def catching_lines(code: CodeType) -> frozenset[int]:
     return frozenset(line for handler in found.openings for line in found.catching_clause(handler))
 
 
+class Sequel(Enum):
+    """What a function does after an ``except`` clause."""
+
+    RAISES = auto()
+    RETURNS = auto()
+    """It neither waits for anything, nor enters the same ``try`` again."""
+    GOES_ON = auto()
+
+
 @lru_cache(maxsize=1_024)
-def has_ending_clause(code: CodeType, offset: int, *, may_return: bool) -> bool:
-    """Return whether a clause around this offset catches only an Exception, and then leaves; see `raising_lines`."""
-    found, at = _Handlers(code), offset
-    while (at := found.targets.get(at, -1)) >= 0:
-        lines = found.catching_clause(at) if at in found.openings else None
-        if lines and lines != found.catching_clause(at, _CATCHING_ANY):
-            body = lines - {min(lines)} or lines
-            if body <= raising_lines(code, may_return=may_return):
-                return True
-    return False
+def sequel_of_clause(code: CodeType, entry: int) -> Sequel | None:
+    """Judge the clause that an error enters at this offset, if that catches a cancellation only as an Exception."""
+    found = _Handlers(code)
+    handler = found.targets.get(entry)
+    lines = found.catching_clause(handler) if entry in found.entries and handler is not None else None
+    if handler is None or not lines or lines == found.catching_clause(handler, _CATCHING_ANY):
+        return None
+    body = lines - {min(lines)} or lines
+    if body <= raising_lines(code):
+        return Sequel.RAISES
+    instructions = {each.offset: each for each in dis.Bytecode(code)}
+    starts = [at for at, each in instructions.items() if _line_of(each) in body and at >= entry]
+    later = [instructions[at] for at in _reachable(starts, _edges(instructions))]
+    cleanup = handler_lines(code, only_finally=False)
+    is_repeated = any(entry in found.entries_around(each.offset) for each in later)
+    waits = any(_is_wait(each) and _line_of(each) not in cleanup for each in later)
+    return Sequel.GOES_ON if is_repeated or waits else Sequel.RETURNS
+
+
+def _line_of(instruction: Any) -> int | None:
+    return cast("int | None", instruction.positions.lineno)
+
+
+def _is_wait(instruction: dis.Instruction) -> bool:
+    is_result = instruction.opname.startswith("LOAD_") and instruction.opname.endswith(("ATTR", "METHOD"))
+    is_await = instruction.opname == "GET_AWAITABLE" and instruction.arg != _EXIT_AWAIT
+    return is_await or (is_result and instruction.argval == "result")
+
+
+def clause_entries(code: CodeType, offset: int) -> list[int]:
+    """Return the offsets at which an error here may enter handlers, innermost first."""
+    return list(_Handlers(code).entries_around(offset))
 
 
 @lru_cache(maxsize=1_024)
@@ -116,8 +156,8 @@ def cleans_up(code: CodeType, offset: int) -> bool:
 
 
 @lru_cache(maxsize=1_024)
-def raising_lines(code: CodeType, *, may_return: bool = False) -> frozenset[int]:
-    """Return the lines of the code's ``except`` clauses from which only an error leads out, or perhaps a return."""
+def raising_lines(code: CodeType) -> frozenset[int]:
+    """Return the lines of the code's ``except`` clauses from which only an error leads out."""
     if not (lines := handler_lines(code, only_finally=False)):
         return lines
     instructions = {each.offset: each for each in dis.Bytecode(code)}
@@ -125,7 +165,7 @@ def raising_lines(code: CodeType, *, may_return: bool = False) -> frozenset[int]
     exits = [
         at
         for at, each in instructions.items()
-        if (each.opname.startswith("RETURN") and not may_return)
+        if each.opname.startswith("RETURN")
         or (at in line_at and line_at[at] not in lines and each.opname.startswith("CALL"))
     ]
     leaving = _reachable(exits, [(end, start) for start, end in _edges(instructions)])

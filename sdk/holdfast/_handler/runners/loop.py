@@ -34,6 +34,7 @@ from holdfast._handler.runners.anyio_scopes import AnyioScopes
 from holdfast._handler.runners.cleanup_code import running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import NEVER_MS, SLEEP_MS_MAX, HandlerClock
+from holdfast._handler.runners.handling import TASK_HANDLING, handling_of
 from holdfast._handler.runners.runner import Checks, SignalFuture
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask, NamedTask, TaskCoroutine
 from holdfast._sdk_logger import SdkLogger
@@ -43,6 +44,7 @@ from holdfast_proto.system.asyncio_internals import (
     CustomLoop,
     abandon_task,
     as_current_task,
+    gathered_futures,
     guard_anyio_threads,
     interrupt_task,
     leave_loop,
@@ -325,6 +327,7 @@ class InvocationLoop(CustomLoop):
             for future in futures:
                 if step := getattr(future, "step_id", 0):
                     self.completions.leave(step)
+                self.note_left(each for each in gathered_futures(future) if not each.done())
 
     def note_wait(self) -> None:
         if self._main is not None and not self._main.done():
@@ -349,6 +352,7 @@ class InvocationLoop(CustomLoop):
             raise TypeError(f"a coroutine was expected, got {coro!r}")
         self.last_number = number = self.last_number + 1
         steps: Any = TaskCoroutine(coro, coro.send, coro.throw)
+        is_own_context = context is None
         if context is None:
             context = copy_context()
         if self._closed:
@@ -363,6 +367,8 @@ class InvocationLoop(CustomLoop):
             task.creator, task.was_shielded = parent.serial, parent.was_shielded
             if running_cleanup(InvocationLoop.run.__code__):
                 task.is_cleanup = True
+                if is_own_context and (handled := sys.exception()) is not None:
+                    context.run(TASK_HANDLING.set, handling_of(handled, is_cleanup=True))
         self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)  # Dropping the task lets asyncio report an unretrieved error.
         if self.on_task is not None and isinstance(parent, DurableTask):
@@ -469,10 +475,14 @@ class _Timer:
     def future(self) -> asyncio.Future[Any] | None:
         return None if self._handle.cancelled() else sleeping_future(self._handle)
 
+    @property
+    def is_timeout(self) -> bool:
+        return self.awaited and self.future is None
+
     def complete(self, notification: pb.Notification) -> None:
         self._clock.slept(self.due_ms)
         if not self._handle.cancelled():
-            if sleeping_future(self._handle) is None:  # It is a timeout.
+            if self.is_timeout:
                 self._loop.invocation.error_origins.setbacks += 1
             self._loop.call_soon(run_timer, self._handle)
 

@@ -25,7 +25,6 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from holdfast._handler.journal.draws import CountingRandom
-from holdfast._handler.runners.cleanup_only import Notice
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled
 from holdfast_proto.system.asyncio_internals import awaited_future, is_anyio_reason, wrap_task_group_exit, wrap_timeouts
@@ -162,8 +161,10 @@ class DurableTask(asyncio.Task[T]):
     """Whether a shield kept the invocation's first cancellation from it or its creator, and no later one reached it."""
     is_cleanup = False
     """Whether cleanup has created it."""
-    notice = Notice.NONE
-    """What it has been told of the invocation's cancellation."""
+    is_told = False
+    """Whether that was raised in it, or in its creator before it was created."""
+    has_missed = False
+    """Whether what it awaited has ignored that, so that it has gone on without the error."""
     follows_cancellation = False
     """Whether cleanup has created it after that cancellation."""
     ignores_shield = False
@@ -191,10 +192,10 @@ class DurableTask(asyncio.Task[T]):
     @property
     def is_too_late(self) -> bool:
         """Whether the cancellation has not reached it, but applies to it all the same."""
-        return self.request is None and self.notice is not Notice.NONE
+        return self.request is None and self.is_told
 
     def note_cancellation(self) -> None:
-        self.notice = max(self.notice, Notice.CANCELLED)
+        self.is_told = True
 
     def get_coro(self) -> Any:
         return cast("TaskCoroutine", super().get_coro()).coroutine
@@ -223,9 +224,14 @@ class DurableTask(asyncio.Task[T]):
             self.request = request
             self._requests += 1
             request.on_reach(self)
-            on_missed = partial(request.on_missed or _do_nothing, self, awaited_future(self))
+            on_missed = partial(self._miss, request, awaited_future(self))
             cast("TaskCoroutine", super().get_coro()).replace_next_cancel(request, loop, on_missed)
         return super().cancel(msg)
+
+    def _miss(self, request: CancelRequest, awaited: object) -> None:
+        self.has_missed = True
+        if request.on_missed is not None:
+            request.on_missed(self, awaited)
 
     # A handler that catches `Cancelled` does not have to call `uncancel`. asyncio is told of the invocation's
     # cancellations only where it needs them to tell a cancellation from a timeout.
@@ -290,10 +296,6 @@ class DurableTask(asyncio.Task[T]):
         finally:
             self._is_leaving_group = False
             del self, leave, error, trace  # The traceback of the task's error holds this frame.
-
-
-def _do_nothing(*_: object) -> None:
-    pass
 
 
 wrap_task_group_exit(DurableTask, DurableTask[Any].leave_group)

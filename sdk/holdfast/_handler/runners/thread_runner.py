@@ -30,7 +30,7 @@ from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import CLEANUP_RULES, GIVING_UP_RULES, TASK_RULES
 from holdfast._handler.runners.cleanup_code import CleanupCall, CleanupTest, running_cleanup, running_frames
-from holdfast._handler.runners.cleanup_only import CancellationIgnored, CleanupOnly, Notice
+from holdfast._handler.runners.cleanup_only import CancellationIgnored, CleanupOnly
 from holdfast._handler.runners.ending import as_cancelled, ends_as_cancelled, is_retried, may_raise_cancellation
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.open_calls import OpenCalls
@@ -67,7 +67,6 @@ class ThreadRunner:
         "_job",
         "_journal",
         "_must_yield",
-        "_notice",
         "_on_blocked",
         "_owed",
         "_state",
@@ -117,7 +116,6 @@ class ThreadRunner:
         self._thread = 0  # Its identifier, once the handler runs.
         self._owed: CleanupTest | None = None  # Set while the handler is owed a cancellation; see `step_stop`.
         self._interrupts_waits = False  # Its cleanup was under way already, so only steps and calls are spared.
-        self._notice = Notice.CANCELLED  # It counts once the handler is no longer owed the cancellation.
         self._wake = Lock()  # held while the thread must stay blocked
         self._wake.acquire()
         self.outcome: Outcome | None = None
@@ -249,7 +247,8 @@ class ThreadRunner:
         stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
         if journal.cancellation.guard is None and journal.rules >= CLEANUP_RULES:
-            journal.cancellation.set_guard(partial(self._check_work, CleanupOnly(self.invocation, journal)))
+            rule = CleanupOnly(self.invocation, journal, lambda: self.task_serial)
+            journal.cancellation.set_guard(partial(self._check_work, rule), rule.enter_handler)
         spared = {} if stop is None else {id(future): future.cleanup_call for future in stop.take_spared()}
         if stop is not None:
             stop.deliver_successes()
@@ -351,8 +350,7 @@ class ThreadRunner:
 
     def _check_work(self, rule: CleanupOnly) -> None:
         if self._owed is None and not rule.is_cleanup(frames := running_frames(ThreadRunner._run.__code__)):
-            self._notice, error = rule.refuse(self._notice, self._journal.cancellation.error(), frames)
-            raise error
+            raise rule.refuse(self.task_serial, self._journal.cancellation.error(), frames)
 
     def wait_shielded(self, future: BlockingFuture[Any]) -> None:
         """Block until ``future`` is done. A cancellation raises Cancelled, but does not affect the future's work."""

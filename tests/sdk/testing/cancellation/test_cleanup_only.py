@@ -2,16 +2,19 @@
 
 import asyncio
 import contextlib
+import sys
 from contextlib import suppress
 
 import pytest
 
-from holdfast import Cancelled, Context, Event, Service, TerminalError, VirtualObject, Workflow, saga
+from holdfast import Cancelled, Context, Event, Interceptor, Service, TerminalError, VirtualObject, Workflow, saga
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import CLEANUP_RULES, rules_field
-from holdfast._handler.runners import cancelled_tasks, cleanup_only
+from holdfast._handler.runners import cancelled_tasks
 from holdfast.testing import Engine
 
+IS_MONITORED = sys.version_info >= (3, 12)
+MONITORED = pytest.mark.skipif(not IS_MONITORED, reason="Python 3.11 does not report the handlers that an error enters")
 CANCELLED = "409 cancelled"
 ledger: list[str] = []
 post = Service("post")
@@ -163,6 +166,25 @@ async def test_a_handler_that_only_writes_its_state_and_returns_keeps_its_result
     assert await play(code, kind=VirtualObject) == ["returned stopped"]
 
 
+class Audit(Interceptor):
+    async def handler(self, ctx, call, proceed):
+        result = await proceed()
+        await ctx.run(note, "audit")
+        return result
+
+
+@pytest.mark.parametrize(("goes_on", "end"), [(False, ["audit", "returned stopped"]), (True, [CANCELLED])])
+async def test_an_interceptor_may_record_the_result_of_a_cancelled_handler(play, goes_on, end):
+    async def code(ctx: Context) -> str:
+        await swallow(ctx)
+        if goes_on:
+            await in_a_task(ctx)
+            await send_mail(ctx)
+        return "stopped"
+
+    assert await play(code, interceptors=[Audit()]) == end
+
+
 # ---------------------------------------------------------------- what counts as cleanup
 
 
@@ -298,19 +320,57 @@ async def test_cleanup_runs(play, body):
     assert await play(code) == ["refund", "returned None"]
 
 
-async def test_tasks_that_the_cancellation_has_missed_stop_once_their_creator_goes_on(play):
+async def skip_failures(ctx, tasks):
+    for each in asyncio.as_completed(tasks):
+        with suppress(TerminalError):
+            await each
+
+
+async def await_each(ctx, tasks):
+    for each in tasks:
+        await each
+
+
+async def clean_up_slowly(ctx, tasks):
+    try:
+        await asyncio.wait(tasks)
+    finally:
+        await asyncio.gather(asyncio.shield(pause(ctx)))
+
+
+async def pause(ctx):
+    await ctx.sleep(100)
+
+
+@pytest.mark.parametrize("wait", [skip_failures, await_each, clean_up_slowly])
+async def test_tasks_that_the_cancellation_has_missed_stop_unless_cleanup_waits_for_them(play, wait):
     async def mail(ctx, turn, number):
         async with turn:
-            await ctx.sleep(2)
-            await ctx.run(note, f"mail {number}")
+            with suppress(TerminalError):
+                await ctx.run(note, f"mail {number}")
+                await ctx.sleep(3)
 
     async def code(ctx: Context) -> None:
         turn = asyncio.Lock()
-        for each in asyncio.as_completed([asyncio.create_task(mail(ctx, turn, number)) for number in range(10)]):
-            with suppress(TerminalError):
-                await each
+        await wait(ctx, [asyncio.create_task(mail(ctx, turn, number)) for number in range(10)])
 
     assert await play(code) == ["mail 0", "mail 1", CANCELLED]
+
+
+async def test_a_task_that_is_refused_during_the_cleanup_leaves_the_result_alone(play):
+    async def beat(ctx):
+        await ctx.sleep(10)
+        await ctx.run(note, "beat")
+
+    async def code(ctx: Context) -> str:
+        task = asyncio.create_task(beat(ctx))
+        try:
+            await ctx.sleep(100)
+        except Cancelled:
+            await ctx.sleep(100)
+        return f"{task.cancelled()}"
+
+    assert await play(code) == ["returned True"]
 
 
 async def test_a_handler_whose_task_has_swallowed_the_cancellation_gets_an_ordinary_one(play):
@@ -339,15 +399,48 @@ async def optional_mails(ctx):
 async def refund_and_raise(ctx: Context) -> None:
     try:
         await optional_mails(ctx)
-        await ctx.run(note, "ship")
     except TerminalError:
         await ctx.run(note, "refund")
         raise
 
 
-async def refund_and_return(ctx: Context) -> str:
+async def refund_in_a_helper(ctx: Context) -> str:
+    async def deliver() -> str:
+        status = "shipped"
+        try:
+            await optional_mails(ctx)
+        except TerminalError:
+            await ctx.run(note, "refund")
+            status = "refunded"
+        ctx.log.info("the order is %s", status)
+        return status
+
+    status = await deliver()
+    await ctx.run(note, "went on")
+    return status
+
+
+async def refund_in_a_context_manager(ctx: Context) -> None:
+    @contextlib.asynccontextmanager
+    async def paid():
+        try:
+            yield
+        except TerminalError:
+            await ctx.run(note, "refund")
+            raise
+
+    for _ in range(2):
+        with suppress(TerminalError):
+            async with paid():
+                await optional_mails(ctx)
+
+
+async def refund_after_an_optional_step(ctx: Context) -> str:
     try:
-        await optional_mails(ctx)
+        try:
+            await ctx.sleep(100)
+        except TerminalError:
+            await ctx.run(note, "no mail")
         await ctx.run(note, "ship")
     except TerminalError:
         await ctx.run(note, "refund")
@@ -406,22 +499,24 @@ def blocking_refund(ctx: Context) -> str:
     return "shipped"
 
 
+FURTHER_OUT = (refund_and_raise, refund_in_a_helper, refund_in_a_context_manager, refund_for_tasks, blocking_refund)
+
+
 @pytest.mark.parametrize(
     "code",
     [
-        refund_and_raise,
-        refund_and_return,
-        refund_for_tasks,
+        refund_after_an_optional_step,
         refund_for_a_shield,
         refund_if_cancelled,
         refund_in_a_saga,
-        blocking_refund,
+        *(pytest.param(each, marks=MONITORED) for each in FURTHER_OUT),
     ],
 )
 async def test_a_refund_around_a_clause_that_goes_on_runs_once(play, code):
     assert await play(code) == ["no mail", "refund", CANCELLED]
 
 
+@MONITORED
 async def test_the_clause_of_a_helper_that_returns_does_not_run_again(play):
     async def try_to_mail(ctx) -> bool:
         try:
@@ -432,15 +527,15 @@ async def test_the_clause_of_a_helper_that_returns_does_not_run_again(play):
         return True
 
     async def code(ctx: Context) -> int:
-        return sum([await try_to_mail(ctx) for _ in range(3)])
+        await try_to_mail(ctx)
+        await asyncio.gather(try_to_mail(ctx), try_to_mail(ctx), return_exceptions=True)
+        return await try_to_mail(ctx)
 
     assert await play(code) == ["no mail", CANCELLED]
 
 
 @pytest.mark.parametrize("caught", [Exception, Cancelled, asyncio.CancelledError])
-async def test_an_endless_loop_ends_whatever_it_catches(play, caught, monkeypatch):
-    monkeypatch.setattr(cleanup_only, "REMINDERS_MAX", 20)
-
+async def test_an_endless_loop_ends_whatever_it_catches(play, caught):
     async def code(ctx: Context) -> None:
         async with saga(ctx) as steps:
             steps.undo(note, "undo")
@@ -453,7 +548,8 @@ async def test_an_endless_loop_ends_whatever_it_catches(play, caught, monkeypatc
                 await ctx.run(note, "reported")
                 raise
 
-    assert await play(code) == ["undo", CANCELLED]
+    is_reported = caught is Exception and IS_MONITORED
+    assert await play(code) == ["reported"] * is_reported + ["undo", CANCELLED]
 
 
 async def test_an_endless_loop_ends_although_it_ignores_the_errors_of_its_tasks(play, monkeypatch):

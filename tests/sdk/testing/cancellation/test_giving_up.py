@@ -145,6 +145,71 @@ async def test_a_step_that_goes_on_does_not_delay_the_fallback(start):
     assert not hotel.has_follower
 
 
+async def test_an_at_most_once_step_finishes_after_its_handler_has_returned():
+    async def code(ctx: Context) -> str:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(ctx.step(at_most_once=True)(book), 1)
+        return "still working"
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(hotel.is_asked.is_set)
+        await pass_time(engine, 2)
+        assert await run.result() == "still working"
+        hotel.answers.set()
+        await until(lambda: hotel.ledger)
+    assert hotel.ledger == ["booked"]
+
+
+async def cancelled_during_the_booking(code):
+    """The hotel answers once the step has been asked to stop."""
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(hotel.is_asked.is_set)
+        await run.cancel()
+        await pass_time(engine, 1)
+        hotel.answers.set()
+        try:
+            return await run.result()
+        except TerminalError as error:
+            return error.metadata
+
+
+@pytest.mark.parametrize(("is_lost", "end"), [(False, "booked"), (True, {"outcome": "unknown"})])
+async def test_a_cancellation_leads_into_no_fallback_for_an_at_most_once_step(is_lost, end):
+    async def book_once() -> None:
+        await book()
+        if is_lost:
+            raise ConnectionError
+
+    async def code(ctx: Context) -> str:
+        try:
+            await ctx.step(at_most_once=True)(book_once)
+        except TerminalError:
+            await ctx.run(note, "fallback")
+        return "booked"
+
+    assert await cancelled_during_the_booking(code) == end
+    assert hotel.ledger == ["booked"]
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+async def test_a_cancellation_lets_only_the_running_step_of_a_clause_finish(goes_on):
+    async def code(ctx: Context) -> str:
+        try:
+            raise TerminalError("sold out")
+        except TerminalError:
+            await ctx.run(book)
+            if goes_on:
+                await ctx.run(note, "went on")
+            return "replaced"
+
+    assert await cancelled_during_the_booking(code) == ({} if goes_on else "replaced")
+    assert hotel.ledger == ["booked"]
+
+
 async def test_a_step_of_the_previous_release_goes_on(previous_release):
     assert await after_a_timeout(lambda ctx: ctx.run(book)) == ["fallback", "booked"]
 
@@ -241,6 +306,10 @@ async def failed_graph(ctx, step):
         await failing
 
 
+async def failed_nested_gather(ctx, step):
+    await asyncio.gather(asyncio.gather(ctx.run(step)), ctx.run(decline))
+
+
 async def failed_gather(ctx, step):
     await asyncio.gather(ctx.run(step), ctx.run(decline))
 
@@ -251,16 +320,21 @@ async def failed_gather(ctx, step):
         (failed_group, book, "hung up"),
         (failed_group, book_in_a_thread, "booked"),
         (failed_graph, book_in_a_thread, "booked"),
+        (failed_nested_gather, book, "booked"),
         (failed_gather, book, "booked"),
         (failed_gather, book_in_a_thread, "booked"),
     ],
 )
-async def test_cleanup_follows_the_sibling_of_a_failed_step(fail, step, first):
+@pytest.mark.parametrize("in_task", [False, True])
+async def test_cleanup_follows_the_sibling_of_a_failed_step(fail, step, first, in_task):
+    async def release(ctx):
+        await ctx.run(note, "released")
+
     async def code(ctx: Context) -> None:
         try:
             await fail(ctx, step)
         finally:
-            await ctx.run(note, "released")
+            await (asyncio.gather(release(ctx)) if in_task else release(ctx))
 
     services, handler = served(code)
     async with Engine(services) as engine:
@@ -270,6 +344,20 @@ async def test_cleanup_follows_the_sibling_of_a_failed_step(fail, step, first):
         with pytest.raises(TerminalError, match="declined"):
             await run.result()
     assert hotel.ledger == [first, "released"]
+
+
+async def test_cleanup_begins_before_a_timeout_could_give_it_up():
+    async def code(ctx: Context) -> None:
+        try:
+            await failed_gather(ctx, book)
+        finally:
+            await asyncio.wait_for(ctx.run(note, "released"), 0.1)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        await engine.send(handler)
+        await until(lambda: hotel.ledger)
+    assert hotel.ledger[0] == "released"
 
 
 async def test_a_handler_that_goes_on_after_a_failed_gather_is_not_delayed():

@@ -44,7 +44,7 @@ class Bank:
         return [event for event in self.events if event != "cancelled"]
 
 
-@pytest.mark.parametrize("options", [{}, {"timeout": 600}, {"at_most_once": True}])
+@pytest.mark.parametrize("options", [{}, {"timeout": 600}])
 @pytest.mark.parametrize("is_async", [True, False])
 async def test_the_cleanup_begins_when_the_interrupted_step_has_ended(options, is_async) -> None:
     bank = Bank()

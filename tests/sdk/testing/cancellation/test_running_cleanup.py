@@ -332,13 +332,6 @@ async def test_a_second_cancellation_interrupts_it(work):
     assert "return" not in depot.ledger
 
 
-async def in_a_fallback(ctx):
-    try:
-        raise TerminalError("declined")
-    except TerminalError:
-        await release(ctx)
-
-
 async def joined_in_finally(ctx):
     task = asyncio.ensure_future(release(ctx))
     try:
@@ -363,7 +356,7 @@ async def waiting_in_finally(ctx):
         await ctx.signal("never", bool)
 
 
-@pytest.mark.parametrize("work", [in_a_fallback, joined_in_finally, left_by_cleanup, waiting_in_finally])
+@pytest.mark.parametrize("work", [joined_in_finally, left_by_cleanup, waiting_in_finally])
 async def test_other_work_is_interrupted(work):
     async def code(ctx: Context) -> None:
         await work(ctx)

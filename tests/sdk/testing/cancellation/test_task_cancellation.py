@@ -278,6 +278,13 @@ async def test_a_task_is_cancelled_when_its_creator_has_ended(play: Play, cleans
     assert await play(body, 5) == [*["undid parent"] * cleans_up, "undid child", CANCELLED]
 
 
+async def wait_in_cleanup(ctx: Context, task: asyncio.Task[None]) -> None:
+    try:
+        await ctx.sleep(500)
+    finally:
+        await asyncio.wait([task], timeout=5)
+
+
 async def test_a_call_that_a_task_made_after_the_cancellation_is_cancelled_with_that_task(play: Play) -> None:
     async def late(ctx: Context) -> None:
         await ctx.sleep(7)
@@ -287,8 +294,7 @@ async def test_a_call_that_a_task_made_after_the_cancellation_is_cancelled_with_
             await book(ctx, "cleanup", 20)
 
     async def body(ctx: Context) -> None:
-        start(late(ctx))
-        await clean_up_for(ctx, 5)
+        await wait_in_cleanup(ctx, start(late(ctx)))
 
     assert await play(body, 5) == ["undid parcel", "booked cleanup", CANCELLED]
 
@@ -299,8 +305,7 @@ async def test_such_a_call_is_spared_under_a_shield(play: Play) -> None:
         await asyncio.shield(ctx.call(ship))
 
     async def body(ctx: Context) -> None:
-        start(late(ctx))
-        await clean_up_for(ctx, 5)
+        await wait_in_cleanup(ctx, start(late(ctx)))
 
     assert await play(body, 5) == ["booked parcel", CANCELLED]
 

@@ -395,8 +395,8 @@ def test_a_schedule_starts_the_next_run_after_the_cancelled_step(tmp_path, is_th
     assert (round(starts[1] - starts[0]), attempts) == (80, [1, 1])
 
 
-@pytest.mark.parametrize(("guard", "second"), [("step's limit", LONG), ("hold", 60)])
-def test_a_dropped_step_passes_its_permit_on_when_it_has_ended(tmp_path, guard, second):
+@pytest.mark.parametrize("guard", ["step's limit", "hold"])
+def test_a_dropped_step_passes_its_permit_on_when_it_has_ended(tmp_path, guard):
     service, one, rigs = Service("jobs", retry=SOON), Limit(1, "one"), []
 
     @service.handler
@@ -418,7 +418,7 @@ def test_a_dropped_step_passes_its_permit_on_when_it_has_ended(tmp_path, guard, 
         await rig.client.send(job)
         await asyncio.sleep(1)
         await asyncio.wait_for(rig.client.call(rival), 2 * LONG)
-        assert round(now(), -1) == second
+        assert round(now(), -1) == LONG
 
     play(scenario, 0, tmp_path)
 

@@ -17,8 +17,8 @@ from holdfast._handler.attempt.core import Core
 from holdfast._handler.attempt.outgoing import END
 from holdfast._handler.attempt.phases.winding_down import WindingDown
 from holdfast._handler.capacity.threads import when_all_ended
-from holdfast._handler.diagnostics.failure import is_group_failure
 from holdfast._handler.journal.rules import STOP_RULES
+from holdfast._handler.runners.handling import is_group_failure
 from holdfast._handler.steps.model.wait_table import Event
 from holdfast.context import Context
 from holdfast_proto.features.endings import StandingWork

@@ -186,7 +186,7 @@ class Running(Loaded):
             if left and runner.outcome is None:
                 attempt.steps.create_left().add(left)
             if attempt.steps.left is not None and issuer.new_steps:
-                attempt.steps.left.hold_back(issuer.new_steps)
+                attempt.steps.left.hold_back(issuer.new_steps, core.clock)
             if (retries := attempt.steps.retries) is not None:
                 suspension.limit_delay(attempt.steps, attempt.suspension)
         steps: list[Step] = []

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from functools import partial
 
+from holdfast._handler.runners.clock import HandlerClock
+from holdfast._handler.runners.handling import Handling
 from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
 from holdfast._handler.steps.attempt.time_limit import TimeLimit
-from holdfast._handler.steps.model.step import ISSUED, RUNNING, Handling, Step
+from holdfast._handler.steps.model.step import ISSUED, RUNNING, Step
 from holdfast._handler.steps.process.executor import StepExecutor
 
 
@@ -41,40 +43,39 @@ class LeftSteps:
         must_finish = not step.is_interruptible or self._owner.works_for_saga or step.policy.at_most_once
         return step.is_closed and not must_finish
 
-    def hold_back(self, issued: list[Step]) -> None:
+    def hold_back(self, issued: list[Step], clock: HandlerClock) -> None:
         """Let each of the ``issued`` steps begin after the left ones that it must not overtake."""
         self._left = {step for step in self._left if step.phase is RUNNING and not step.is_left_behind}
-        awaited: dict[tuple[Handling, bool], frozenset[int]] = {}
+        awaited: dict[Handling, frozenset[int]] = {}
         followers: list[Step] = []
         for step in issued:
             if not (step.after or step.is_settled):
-                kind = step.handling, step.future is not None and step.future.is_cleanup
-                if kind not in awaited:
-                    awaited[kind] = frozenset(it.completion_id for it in self._left if self._delays(it, *kind))
+                if (kind := step.handling) not in awaited:
+                    awaited[kind] = frozenset(it.completion_id for it in self._left if self._delays(it, kind))
                 if awaited[kind]:
                     step.follow(awaited[kind])
                     followers.append(step)
-        if any(handling is Handling.GROUP_FAILURE for handling, _ in awaited):
+        if Handling.GROUP_FAILURE in awaited:
             for step in self._left:
                 step.delay_cleanup()
         if followers:
-            self._limit_wait(followers)
+            self._limit_wait(followers, min(self._executor.stop_seconds, clock.seconds_to_timeout() / 2))
 
-    def _delays(self, left: Step, handling: Handling, is_cleanup: bool) -> bool:
+    def _delays(self, left: Step, handling: Handling) -> bool:
         """As with ``asyncio.to_thread``, a timeout does not wait for a thread. The cleanup after a failure does."""
         if not left.is_closed:
-            return is_cleanup and handling is not Handling.NOTHING
-        if handling is Handling.GROUP_FAILURE or (handling is Handling.ERROR and left.is_of_failed_run):
+            return handling is Handling.CLEANUP
+        if handling is Handling.GROUP_FAILURE or (handling is not Handling.NOTHING and left.is_of_failed_run):
             return True
         return self._is_interrupted(left) and not left.is_unstoppable
 
-    def _limit_wait(self, followers: list[Step]) -> None:
+    def _limit_wait(self, followers: list[Step], seconds: float) -> None:
+        """The wait leaves half the time to a timeout, which would otherwise give up cleanup that has not begun."""
         for limit, steps in list(self._limits.items()):
             if all(step.phase is not ISSUED for step in steps):
                 limit.cancel()
                 del self._limits[limit]
-        executor = self._executor
-        self._limits[TimeLimit(executor.loop, executor.stop_seconds, partial(self._end_wait, followers))] = followers
+        self._limits[TimeLimit(self._executor.loop, seconds, partial(self._end_wait, followers))] = followers
 
     def _end_wait(self, followers: list[Step]) -> None:
         awaited = {number for step in followers if step.phase is ISSUED for number in step.after}

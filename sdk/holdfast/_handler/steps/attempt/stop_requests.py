@@ -1,6 +1,6 @@
 """Asks the running steps of one attempt to stop, and limits the wait for them.
 
-A coroutine gets CancelledError, unless a saga must know its outcome. A thread can only ask `step_cancelled`.
+A coroutine gets CancelledError, unless its outcome must be known. A thread can only ask `step_cancelled`.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 
+from holdfast._handler.runners.handling import Handling
 from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
 from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast._handler.steps.model.step import RUNNING, Step
@@ -39,6 +40,7 @@ class StopRequests:
             if step.completion_id < cancelled_from
             and step.is_settled
             and step.is_interruptible
+            and not (step.is_stopping and _must_finish(step))
             and not (works_for_saga and step.is_stopping)
         ]
         for step in unwanted:
@@ -63,7 +65,8 @@ class StopRequests:
         for step in self._running():
             if not (spares_sagas and step.is_commit):
                 step.ask_to_stop()
-            if not (spares_sagas and (self._owner.works_for_saga or not step.is_interruptible)):
+            is_of_saga = self._owner.works_for_saga or not step.is_interruptible
+            if not (step.policy.at_most_once or (spares_sagas and is_of_saga)):
                 step.interrupt()
 
     def leave_all(self) -> None:
@@ -87,3 +90,8 @@ class StopRequests:
     def close(self) -> None:
         if self._limit is not None:
             self._limit.cancel()
+
+
+def _must_finish(step: Step) -> bool:
+    """A step in an ``except`` clause may be a refund. If the clause is a fallback, its further steps are refused."""
+    return step.policy.at_most_once or step.handling in (Handling.ERROR, Handling.GROUP_FAILURE)

@@ -20,7 +20,6 @@ import msgspec
 
 from holdfast._handler.attempt.interception import Interception
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
-from holdfast._handler.diagnostics.failure import is_group_failure
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal import commands
 from holdfast._handler.journal.draws import has_shifted, may_have_shifted
@@ -28,12 +27,13 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import ARGUMENT_RULES, PLACEHOLDER_RULES
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.framework_runs import FRAMEWORK_RUN
+from holdfast._handler.runners.handling import TASK_HANDLING, handling_of
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.sameness.marks import arguments_field, identity_field
 from holdfast._handler.steps.model.at_most_once import decode_failure
 from holdfast._handler.steps.model.options import COMMON_OPTIONS, failure_options, policy_of
 from holdfast._handler.steps.model.references import StepOrigin, recorded_task, task_field
-from holdfast._handler.steps.model.step import DEFAULT_POLICY, Handling, Step, StepKind, kind_of, refusing
+from holdfast._handler.steps.model.step import DEFAULT_POLICY, Step, StepKind, kind_of, refusing
 from holdfast._handler.steps.results.exceptions import rebuild_terminal_error
 from holdfast.context import Future, StepOptions
 from holdfast.errors import TerminalError, UsageError
@@ -193,7 +193,9 @@ class StepIssuer(msgspec.Struct, eq=False):
             again, origin, new.durable_first, new.is_commit, new.is_interruptible,
         )  # fmt: skip
         if (handled := sys.exception()) is not None and handled is not journal.outer_error:
-            step.note_handling(Handling.GROUP_FAILURE if is_group_failure(handled) else Handling.ERROR)
+            step.note_handling(handling_of(handled, is_cleanup=cleanup is not None))
+        elif task:
+            step.note_handling(TASK_HANDLING.get())
         if again:
             step.restore_failures(*self.retried)
         self.new_steps.append(step)

@@ -28,12 +28,13 @@ from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
 
-from holdfast._calls.wire import Decode
+from holdfast._calls.wire import Decode, from_failure
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
 from holdfast._handler.runners.runner import DurableFuture, Runner
+from holdfast._handler.steps.model.at_most_once import is_unknown
 from holdfast._handler.steps.model.issuer import StepIssuer
 from holdfast._handler.steps.model.wait_table import STOP_SECONDS
 from holdfast.errors import AttemptStopped
@@ -162,7 +163,8 @@ class StepStop:
 
     def deliver_successes(self) -> list[DurableFuture[Any]]:
         completions, held, self._held = self._journal.completions, self._held, []
-        successes = {n: each for each in held if (n := _completion_id(each)) in self._stopped and _is_success(each)}
+        stopped = {n: each for each in held if (n := _completion_id(each)) in self._stopped}
+        successes = {number: each for number, each in stopped.items() if self._may_have_acted(each)}
         for number, result in successes.items():
             if isinstance(result, tuple):
                 completions.resolve(*result)
@@ -171,6 +173,12 @@ class StepStop:
         self._journal.cancellation.note_late_successes(frozenset(successes))
         self._journal.deliver_first([each for each in held if _completion_id(each) not in successes])
         return [self._stopped[number] for number in successes]
+
+    def _may_have_acted(self, result: _Notification) -> bool:
+        """A step's unknown outcome counts like a success, or the cancellation would lead into a fallback for it."""
+        if isinstance(result, tuple) or not result.HasField("failure"):
+            return True
+        return hasattr(self._stopped[result.completion_id], "is_step") and is_unknown(from_failure(result.failure))
 
     def release(self) -> None:
         held, self._held, self._wait_step = self._held, [], 0
@@ -225,7 +233,3 @@ def _is_read(waiter: object) -> bool:
 
 def _completion_id(notification: _Notification) -> int:
     return notification[0] if isinstance(notification, tuple) else notification.completion_id
-
-
-def _is_success(notification: _Notification) -> bool:
-    return isinstance(notification, tuple) or not notification.HasField("failure")

@@ -32,6 +32,7 @@ from holdfast._handler.steps.model.resources import (
     OpenResources,
 )
 from holdfast._handler.steps.model.step import CANCELLED, IN_DOUBT, Step, StepDone
+from holdfast._handler.steps.model.wait_table import STOP_SECONDS
 from holdfast._handler.steps.process.abandoned_threads import AbandonedThreads
 from holdfast._handler.steps.process.awaited_threads import STEP_POOL, AwaitedCalls
 from holdfast._handler.steps.process.collector import COLLECTOR
@@ -247,8 +248,16 @@ class Execution:
     def cancel(self) -> None:
         self._abandon_thread()
         if self._task is not None and self._interruption is not _RAISED:  # Otherwise it is cleaning up.
-            self._task.cancel()
+            self._cancel_task(self._task)
         self._release_thread()
+
+    def _cancel_task(self, task: asyncio.Task[Any]) -> None:
+        """An at-most-once step that the handler has given up may finish, as its thread would if it had one."""
+        if self._step.policy.at_most_once and self._step.is_closed and self.has_begun:
+            timer = task.get_loop().call_later(STOP_SECONDS, task.cancel, context=Context())
+            task.add_done_callback(lambda _: timer.cancel())
+        else:
+            task.cancel()
 
     def interrupt(self) -> None:
         if self._interruption is _NOT_REQUESTED:

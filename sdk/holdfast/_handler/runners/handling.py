@@ -1,0 +1,37 @@
+"""What the handler is dealing with when it issues a step, which decides whom that step waits for; see `left_steps`."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from enum import IntEnum, auto
+
+
+class Handling(IntEnum):
+    NOTHING = auto()
+    ERROR = auto()
+    """It is in an ``except`` clause after which it may go on."""
+    CLEANUP = auto()
+    """An error is passing through cleanup; see `cleanup_code`."""
+    GROUP_FAILURE = auto()
+    """It handles the error of a task group, in either way."""
+
+
+TASK_HANDLING: ContextVar[Handling] = ContextVar("holdfast_task_handling", default=Handling.NOTHING)
+"""What the cleanup that has created the running task was dealing with."""
+
+
+def handling_of(error: BaseException, *, is_cleanup: bool) -> Handling:
+    if is_group_failure(error):
+        return Handling.GROUP_FAILURE
+    return Handling.CLEANUP if is_cleanup else Handling.ERROR
+
+
+def is_group_failure(error: BaseException | None) -> bool:
+    """Return whether the error is an exception group, as a task group raises, or was raised while one was handled."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        if isinstance(error, BaseExceptionGroup):
+            return True
+        seen.add(id(error))
+        error = error.__context__
+    return False

@@ -167,6 +167,19 @@ def wrap_timeouts(task_type: type[Any]) -> None:
     asyncio.Timeout.__aexit__ = __aexit__  # type: ignore[method-assign,assignment]
 
 
+def watch_wrapped_futures(on_wrapped: Callable[[Any, Any], None]) -> None:
+    """Make `asyncio.wrap_future` call ``on_wrapped(future, wrapper)``. `asyncio.run_coroutine_threadsafe` then does
+    so too, with its task and its future. Watching the loop's ``create_future`` instead would slow down every wait."""
+    attributes = vars(asyncio.futures)
+    chain = attributes["_chain_future"]
+
+    def chain_and_tell(source: Any, destination: Any) -> None:
+        chain(source, destination)
+        on_wrapped(source, destination)
+
+    attributes["_chain_future"] = chain_and_tell
+
+
 def expire_now(timeout: Any) -> None:
     """Let an `asyncio.Timeout` cancel its task before that has another turn, which ``reschedule`` would allow."""
     timeout.reschedule(None)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import pytest
 
 from holdfast import Blob, Context, Service
+from holdfast._handler.steps.process.awaited_threads import STEP_POOL
 from holdfast.adapters import StepThreads
 from holdfast.testing import Engine, _app
 from holdfast_proto.system.asyncio_internals import custom_executor
@@ -84,6 +86,28 @@ async def test_a_cancelled_call_is_withdrawn_or_abandoned() -> None:
         return counts
 
     assert (await run_steps(step), calls) == ([[0, 1, 1]], [1])
+
+
+async def test_only_the_calls_of_thread_pools_are_followed_and_each_once(monkeypatch) -> None:
+    loop, turn = asyncio.get_running_loop(), Future()
+    turn.set_running_or_notify_cancel()
+    monkeypatch.setattr(socket, "getnameinfo", lambda *_: None)
+
+    async def step(*_) -> int:
+        waits = [
+            loop.run_in_executor(pool, int),
+            asyncio.wrap_future(pool.submit(int)),
+            loop.run_in_executor(pool, socket.getnameinfo),
+            asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop)),
+            asyncio.wrap_future(turn),
+        ]
+        followed = len(STEP_POOL.get().awaited.open)
+        turn.set_result(None)
+        await asyncio.gather(*waits)
+        return followed
+
+    with ThreadPoolExecutor(1) as pool:
+        assert await run_steps(step) == [2]
 
 
 async def test_a_step_may_run_its_own_event_loop() -> None:

@@ -12,6 +12,7 @@ from holdfast import Cancelled, Context, Interceptor, Service, step_cancelled
 from holdfast._handler.steps.process import present_wait, retry_rules
 from holdfast._handler.steps.process.awaited_threads import AwaitedCalls
 from holdfast._handler.steps.process.execution import Execution
+from holdfast.adapters import StepThreads
 from holdfast.testing import Engine, _driver
 from tests.waiting import SECONDS_MAX, until
 
@@ -63,6 +64,14 @@ async def in_helper() -> str:
 
 async def in_own_executor() -> str:
     return await asyncio.get_running_loop().run_in_executor(bank.pool, charge)
+
+
+async def submitted() -> str:
+    return await asyncio.wrap_future(bank.pool.submit(charge))
+
+
+async def submitted_to_step_threads() -> str:
+    return await asyncio.wrap_future(StepThreads("bank").submit(charge))
 
 
 async def with_time_limit() -> str:
@@ -183,6 +192,8 @@ SUCCEEDING = [
     in_thread,
     in_helper,
     in_own_executor,
+    submitted,
+    submitted_to_step_threads,
     lambda: in_thread(),
     with_time_limit,
     gathered,

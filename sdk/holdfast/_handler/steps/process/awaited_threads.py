@@ -2,7 +2,8 @@
 
 Cancelling such a wait does not stop the thread, which then counts as its step's; see `abandoned_threads`. To learn of
 these calls, the loop's ``run_in_executor`` is wrapped, and so is anyio's counterpart. Replacing the default executor
-would conflict with that of the application. Calls outside of steps behave as before.
+would conflict with that of the application. ``asyncio.wrap_future`` is followed if its future is from a thread pool.
+Calls outside of steps behave as before.
 
 asyncio's default executor is no place for calls that may hang: it has few threads, and the process joins them at exit.
 So a step's calls use the step pool instead, unless the application has set a default executor of its own.
@@ -20,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
-from functools import partial
+from functools import cache, partial, wraps
 from threading import current_thread, local
 from types import BuiltinMethodType
 from typing import Any, ParamSpec, Protocol, TypeVar
@@ -33,7 +34,7 @@ from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import is_called_by_user
 from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
 from holdfast._handler.steps.process.present_wait import RESULT_PASSES, after_present_wait, let_passes_go_by
-from holdfast_proto.system.asyncio_internals import context_of, custom_executor, running_loop
+from holdfast_proto.system.asyncio_internals import context_of, custom_executor, running_loop, watch_wrapped_futures
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -66,6 +67,8 @@ class StepPool(msgspec.Struct):
 STEP_POOL: ContextVar[StepPool | None] = ContextVar("holdfast_step_pool", default=None)
 LEFT_CALLS: WeakSet[Future[Any]] = WeakSet()
 """The calls in the application's executors that their steps no longer await."""
+_SUBMITTED: WeakSet[Future[Any]] = WeakSet()
+"""The calls that steps have passed to thread pools, until they are followed."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
 _thread_state = local()
@@ -128,6 +131,7 @@ class StepThreads(ThreadPoolExecutor):
         call = _Call[T](part, job, _abandonment(found), calls or FunctionCalls())
         function = partial(_call_with_daemon_default, partial(fn, *args, **kwargs), current_thread().daemon)
         part.reserve(job, partial(call.start, function, min(depth + 1, DEPTH_MAX)))
+        _SUBMITTED.add(call)
         return call
 
 
@@ -136,16 +140,42 @@ _DEFAULT_THREADS = StepThreads("asyncio")
 
 def follow_executor_calls(loop: asyncio.AbstractEventLoop) -> None:
     """Wrap the loop's ``run_in_executor``, once."""
+    _follow_submitted_calls()
     attributes: dict[str, Any] = getattr(loop, "__dict__", {})
     if _IS_WRAPPED not in attributes:
         attributes |= {_IS_WRAPPED: True, "run_in_executor": partial(_run_in_executor, loop.run_in_executor)}
 
 
+@cache
+def _follow_submitted_calls() -> None:
+    """A future does not show whether a thread works on it. Others, such as a coroutine's, must be cancelled at once."""
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+
+    @wraps(submit)
+    def submit_and_note(executor: ThreadPoolExecutor, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        call = submit(executor, *args, **kwargs)
+        if _step_pool() is not None:
+            _SUBMITTED.add(call)
+        return call
+
+    ThreadPoolExecutor.submit = submit_and_note  # type: ignore[method-assign,assignment]
+    watch_wrapped_futures(_follow_wrapped_call)
+
+
+def _follow_wrapped_call(call: Future[Any], awaited: asyncio.Future[Any]) -> None:
+    if call in _SUBMITTED and (found := _step_pool()) is not None:
+        followed = _FollowedCall(None, _calls_of(found), _abandonment(found))
+        followed.follow(call)
+        awaited.add_done_callback(followed.end_wait)
+
+
 def _run_in_executor(run: Callable[..., Any], executor: Executor | None, func: Callable[..., Any], *args: Any) -> Any:
     """The loop's look-ups of host names have no effect, and must not queue behind calls that hang."""
     found = _step_pool()
-    if found is None or func in (socket.getaddrinfo, socket.getnameinfo):
+    if found is None:
         return run(executor, func, *args)
+    if func in (socket.getaddrinfo, socket.getnameinfo):
+        return Context().run(run, executor, func, *args)  # outside of the step, so that it is not followed
     executor, calls = executor or custom_executor(found.executor.loop) or _DEFAULT_THREADS, _calls_of(found)
 
     def begin() -> asyncio.Future[Any]:
@@ -252,6 +282,7 @@ class _FollowedCall(Executor):
     def follow(self, call: Future[Any]) -> None:
         self.call = call
         self._calls.open.add(self)
+        _SUBMITTED.discard(call)
         if isinstance(call, _Call):
             self._job = call.job
             call.job.on_end.append(self.wait.end)  # A call that was cut short has no outcome.

@@ -7,6 +7,7 @@ time. ``app`` is always the top-level package of the handler, whose classes are 
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
@@ -63,7 +64,8 @@ _CONSTANTS: tuple[type, ...] = (
     type,
     ModuleType,
 )
-_FUNCTIONS = (FunctionType, MethodType, BuiltinMethodType, MethodWrapperType, partial)
+_CACHED_FUNCTION: type = type(lru_cache(len))
+_FUNCTIONS = (FunctionType, MethodType, BuiltinMethodType, MethodWrapperType, partial, _CACHED_FUNCTION)
 _HANDLE_PACKAGES = frozenset((
     "_asyncio", "_contextvars", "_queue", "_thread", "anyio", "asyncio", "concurrent", "holdfast", "logging", "mock",
     "multiprocessing", "queue", "ssl", "threading", "unittest", "weakref",
@@ -150,7 +152,7 @@ def nature_of_class(kind: Any, app: str) -> Nature:
 
 def _nature_of_other_class(kind: Any, app: str) -> Nature:
     if not _HANDLE_PACKAGES.isdisjoint(map(package_of, kind.__mro__)):
-        return "handle"
+        return "opaque" if _has_all(kind, ("read", "seek")) else "handle"  # anyio has files too.
     if package_of(kind) == "tempfile" or any(_has_all(kind, names) for names in _DATA_PROTOCOLS):
         return "opaque"
     is_collection = _has_all(kind, ("__iter__", "__getitem__"))  # such as a workbook
@@ -205,7 +207,11 @@ def frozen_members(value: Any) -> list[Any]:
 
 
 def bound_members(function: Any) -> list[Any]:
-    """Return the values in a partial, a method or a closure, with the function that a partial calls."""
+    """Return the values in a partial, a method or a closure, with the function that a partial calls.
+
+    A function under ``functools.cache`` holds its results, but a replay would not renew those of a module's."""
+    if class_of(function) is _CACHED_FUNCTION:
+        return [] if hasattr(function, "__name__") and is_module_level(function) else gc.get_referents(function)
     if (bindings := bindings_of(function)) is None:
         return [function.__self__]  # It is written in C.
     inner = (bindings.target,) if bindings.kind == "partial" else ()

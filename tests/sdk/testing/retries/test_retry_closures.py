@@ -18,13 +18,14 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 from importlib import import_module
 from pathlib import Path
 from threading import Event, Lock
 from types import SimpleNamespace
 from typing import Any
 
+import anyio
 import pydantic
 import pytest
 from google.protobuf.duration_pb2 import Duration
@@ -145,6 +146,11 @@ def begun(iterator: Any) -> Any:
     return iterator
 
 
+def filled(cached: Any) -> Any:
+    cached()
+    return cached
+
+
 def on_disk(opened: Any, content: Any) -> Any:
     opened.write(content)
     opened.seek(0)
@@ -221,6 +227,15 @@ def with_default(file: Any) -> Reader:
     return lambda file=file: file.read()
 
 
+def load_lines() -> list[int]:
+    return [1, 2]
+
+
+@cache
+def lasting_lines() -> list[int]:
+    return [1, 2]
+
+
 CHANGING: dict[str, Callable[[], Reader]] = {
     "file": lambda: using(io.BytesIO(b"1900"), lambda file: file.read()),
     "default": lambda: with_default(io.StringIO("1900")),
@@ -251,6 +266,9 @@ CHANGING: dict[str, Callable[[], Reader]] = {
     "append": lambda: using([1], lambda lines: lines.append(2) or len(lines)),
     "item": lambda: using({"cents": [2500]}, lambda sale: sale.update(cents=[sale["cents"][0] // 10]) or sale["cents"]),
     "nonlocal": counter,
+    "cached function": lambda: using(cache(load_lines), lambda lines: lines().pop()),
+    "filled cache": lambda: using(filled(lru_cache(load_lines)), lambda lines: lines().pop()),
+    "anyio's file": lambda: using(anyio.wrap_file(io.BytesIO(b"1900")), lambda file: file.wrapped.read()),
     "written file": lambda: using(io.StringIO(), lambda file: file.write("1") and file.getvalue()),
     "hash": lambda: using(hashlib.sha256(), lambda digest: digest.update(b"1") or digest.hexdigest()),
     "table": lambda: using(table(), scale),
@@ -281,6 +299,9 @@ READING: dict[str, Callable[[], Reader]] = {
     "unread file": lambda: using(io.BytesIO(b"1900"), lambda file: file.getvalue()),
     "unused iterators": lambda: using([iter([1]), (n for n in "a"), map(str, [1])], len),
     "archive": lambda: using(archive(), lambda opened: opened.read("a")),
+    "module's cached function": lambda: using(lasting_lines, lambda lines: len(lines())),
+    "unused cached function": lambda: using(cache(load_lines), callable),
+    "unread file of anyio": lambda: using(anyio.wrap_file(io.BytesIO(b"1900")), bool),
     "module's variable": lambda: using(REGISTRY, lambda registry: registry.update(last=object())),
 }
 
@@ -308,6 +329,27 @@ def test_a_retry_waits_for_a_replay_if_its_step_has_changed_a_bound_value(house,
 
     (_, first), retry = house.run(body, seconds=100)
     assert retry == (70, first)
+
+
+@pytest.mark.parametrize("kind", ["anyio's file", "cached function", "filled cache"])
+def test_a_lone_step_is_replayed_too(house, kind) -> None:
+    async def body(ctx: Context) -> None:
+        await ctx.run(failing_once(house, CHANGING[kind]()))
+
+    (_, first), (_, second) = house.run(body)
+    assert second == first
+
+
+def test_a_cached_function_of_a_module_costs_no_replay(house) -> None:
+    async def send(lines: Reader) -> None:
+        if step_attempt() == 1:
+            raise ConnectionError
+
+    async def body(ctx: Context) -> None:
+        await ctx.run(send, lasting_lines)
+
+    house.run(body)
+    assert house.starts == 1
 
 
 @pytest.mark.parametrize("kind", cases(READING))

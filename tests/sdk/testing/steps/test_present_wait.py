@@ -3,15 +3,17 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 
 import anyio
 import anyio.to_thread
 import pytest
 
-from holdfast import Cancelled, Context, Interceptor, Service, step_cancelled
+from holdfast import Cancelled, Context, Interceptor, Service, step_attempt, step_cancelled
 from holdfast._handler.steps.process import present_wait, retry_rules
 from holdfast._handler.steps.process.awaited_threads import AwaitedCalls
 from holdfast._handler.steps.process.execution import Execution
+from holdfast._handler.steps.process.guarded_execution import GuardedExecution
 from holdfast.adapters import StepThreads
 from holdfast.testing import Engine, _driver
 from tests.waiting import SECONDS_MAX, until
@@ -112,6 +114,52 @@ async def tidies_up() -> str:
         bank.pool.shutdown()
 
 
+@asynccontextmanager
+async def client():
+    yield
+    await outlast_passes()
+    await asyncio.to_thread(int)
+
+
+async def closes_client() -> str:
+    async with client(), client():
+        return await in_thread()
+
+
+async def closes_client_in_task() -> str:
+    return (await asyncio.gather(asyncio.gather(closes_client())))[0][0]
+
+
+async def awaits_in_finally() -> str:
+    try:
+        return await in_thread()
+    finally:
+        await outlast_passes()
+
+
+async def goes_on_after_cleanup() -> str:
+    await closes_client()
+    await asyncio.sleep(0)
+    bank.ledger.append("mail")
+    return "p-1"
+
+
+async def goes_on_after_cleanup_in_task() -> str:
+    return (await asyncio.gather(goes_on_after_cleanup()))[0]
+
+
+async def waits_beside_cleanup() -> str:
+    await asyncio.gather(closes_client(), asyncio.Event().wait())
+    return "p-1"
+
+
+async def polls_in_cleanup() -> str:
+    try:
+        return "p-1"
+    finally:
+        await polls()
+
+
 async def polls() -> str:
     return await asyncio.to_thread(lambda: (charge(), step_cancelled())[0])
 
@@ -202,6 +250,9 @@ SUCCEEDING = [
     in_asgiref,
     calls_back,
     tidies_up,
+    closes_client,
+    closes_client_in_task,
+    awaits_in_finally,
 ]
 
 
@@ -242,7 +293,19 @@ async def test_a_cancelled_handler_gets_the_result(step, interceptors):
 
 
 @pytest.mark.parametrize(
-    "step", [polls, goes_on, goes_on_in_task, goes_on_in_anyio, sends_request, waits_beside_thread]
+    "step",
+    [
+        polls,
+        goes_on,
+        goes_on_in_task,
+        goes_on_in_anyio,
+        sends_request,
+        waits_beside_thread,
+        goes_on_after_cleanup,
+        goes_on_after_cleanup_in_task,
+        waits_beside_cleanup,
+        polls_in_cleanup,
+    ],
 )
 async def test_a_step_that_has_not_finished_has_no_result_and_begins_nothing(step, caplog):
     assert await ledger_of_cancelled(step) == ["charge", "refund None"]
@@ -294,6 +357,46 @@ async def test_the_retry_of_a_step_that_was_interrupted_early_still_waits_for_it
     assert "is retried although" not in caplog.text  # The back-off alone would keep the order.
 
 
+class HungClient:
+    async def __aenter__(self) -> None: ...
+
+    async def __aexit__(self, *_) -> None:
+        await asyncio.Event().wait()
+
+
+async def hangs_in_cleanup(call) -> None:
+    async with HungClient():
+        await call
+
+
+async def hangs_afterwards(call) -> None:
+    await call
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(("work", "wait_seconds"), [(hangs_afterwards, SECONDS_MAX), (hangs_in_cleanup, 0.1)])
+async def test_a_timeout_that_discards_the_work_of_a_thread_warns(work, wait_seconds, monkeypatch, caplog):
+    monkeypatch.setattr(GuardedExecution, "_thread_wait_seconds", lambda *_: wait_seconds)
+    service = Service("shop")
+
+    async def step() -> None:
+        if step_attempt() == 1:
+            call = asyncio.get_running_loop().run_in_executor(None, charge)
+            bank.is_asked.wait(SECONDS_MAX)  # This blocks the loop, so the timeout can't precede the thread's start.
+            await work(call)
+
+    @service.handler
+    async def pay(ctx: Context) -> None:
+        await ctx.step(timeout=0.2)(step)
+
+    async with Engine([service], replay="never") as engine:
+        run = await engine.send(pay)
+        await until(lambda: bank.is_stopping)
+        bank.answers.set()
+        await run.result()
+    assert caplog.text.count("the work of its threads has no result") == 1
+
+
 async def test_that_holds_for_steps_that_collect_into_one_list():
     service = Service("shop")
 
@@ -316,7 +419,8 @@ async def test_that_holds_for_steps_that_collect_into_one_list():
 
 
 @pytest.mark.parametrize("step", SUCCEEDING)
-async def test_a_success_after_the_timeout_is_not_repeated(step):
+async def test_a_success_after_the_timeout_is_not_repeated(step, monkeypatch):
+    monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MIN", SECONDS_MAX)
     service = Service("shop")
 
     @service.handler

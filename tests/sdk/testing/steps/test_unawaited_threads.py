@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from holdfast import Context, Limit, ObjectContext, RetryPolicy, Service, TerminalError, VirtualObject
+from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.steps.process.present_wait import RESULT_PASSES, let_passes_go_by
 from holdfast.adapters import StepThreads
 from holdfast.testing import Engine, _app, _driver
@@ -82,6 +83,24 @@ async def test_the_next_run_waits_for_the_thread(bank, ending, exclusion, caplog
         await following.result()
     assert bank.ledger == ["charge", "next"]
     assert ("has timed out for good" in caplog.text) == (ending == "times_out")
+
+
+async def test_a_task_that_leaves_a_thread_offers_no_output(bank):
+    service, invocations = Service("shop"), []
+
+    async def step() -> None:
+        invocations.append(invocation := CURRENT.get()[0])
+        invocation.may_offer = True
+        await bank.returns()
+
+    @service.handler
+    async def pay(ctx: Context) -> None:
+        await ctx.run(step)
+
+    async with Engine([service], replay="never") as engine:
+        await engine.call(pay)
+        bank.answers.set()
+    assert not invocations[0].may_offer
 
 
 async def test_a_left_call_that_is_withdrawn_from_the_queue_counts_no_longer(bank, monkeypatch):

@@ -32,6 +32,7 @@ import msgspec
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
 from holdfast._handler.capacity.threads import Job, WorkerThreads
 from holdfast._handler.diagnostics.location import is_called_by_user
+from holdfast._handler.runners.cleanup_code import waits_in_cleanup
 from holdfast._handler.steps.process.function_calls import FUNCTION_CALLS, FunctionCalls
 from holdfast._handler.steps.process.present_wait import RESULT_PASSES, after_present_wait, let_passes_go_by
 from holdfast_proto.system.asyncio_internals import context_of, custom_executor, running_loop, watch_wrapped_futures
@@ -250,10 +251,16 @@ class AwaitedCalls:
     def after_wait(self, task: asyncio.Task[Any], coroutine: object, callback: Callable[[], None]) -> None:
         """``coroutine`` is what the step's function has returned. With no open call, a result may be on its way."""
         self.is_stopping = True
-        coroutines = [coroutine, *(each.get_coro() for each in self._tasks())] if self.open else []
-        after_present_wait(task, [each.wait for each in self.open], coroutines, callback)
+        coroutines = [coroutine, *(each.get_coro() for each in self.tasks())] if self.open else []
+        after_present_wait(self, task, [each.wait for each in self.open], coroutines, callback)
 
-    def _tasks(self) -> list[asyncio.Task[Any]]:
+    def may_finish_cleanup(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether the task waits in cleanup. That may never end if a call was cut short, and has no outcome."""
+        if any(isinstance(each.call, _Call) and each.call.calls.is_cut_short for each in self.open):
+            return False
+        return not task.done() and waits_in_cleanup(task.get_coro())
+
+    def tasks(self) -> list[asyncio.Task[Any]]:
         pools = {each: (context_of(each) or Context()).get(STEP_POOL) for each in asyncio.all_tasks()}
         return [each for each, pool in pools.items() if pool is not None and pool.awaited is self]
 

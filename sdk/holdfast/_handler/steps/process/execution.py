@@ -266,8 +266,11 @@ class Execution:
 
     def _interrupt_after_threads(self, had_threads: bool) -> None:
         if self._raise_interruption() and had_threads:
-            title = self._step.title
-            logger.warning("%s was stopped before it could return, so the work of its threads has no result", title)
+            self._warn_of_lost_work()
+
+    def _warn_of_lost_work(self) -> None:
+        title = self._step.title
+        logger.warning("%s was stopped before it could return, so the work of its threads has no result", title)
 
     def interrupt_unless_adopted(self) -> None:
         def interrupt() -> None:

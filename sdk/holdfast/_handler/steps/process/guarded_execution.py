@@ -301,13 +301,16 @@ class GuardedExecution(Execution):
                 self._log_wait(seconds)
             for job in threads:
                 facilities.abandoned.add_awaited(step.invocation, step.completion_id, step.name, job)
-            self._timer = facilities.loop.call_later(seconds, self._end_overdue, context=Context())
-            self._after_threads(self._end_overdue)
+            end = partial(self._end_overdue, had_threads=bool(threads))
+            self._timer = facilities.loop.call_later(seconds, end, context=Context())
+            self._after_threads(end)
         return seconds > 0
 
-    def _end_overdue(self) -> None:
+    def _end_overdue(self, *, had_threads: bool = False) -> None:
         if self._overdue_until and self._timer is not None and not (self._timeout.expired() or self._has_result):
             expire_now(self._timeout)
+            if had_threads:
+                self._warn_of_lost_work()
 
     def _next_timeout(self, started_at: float) -> tuple[float, str]:
         """Return when the first of the step's timeouts expires, and the words for that."""

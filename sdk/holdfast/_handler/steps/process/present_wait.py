@@ -2,6 +2,7 @@
 
 Cancelling the coroutine would not stop a thread, and would lose its success. So the step is interrupted at its next
 wait, or once the threads' results have had the time to reach it. If it has returned by then, it has succeeded.
+Waits in cleanup, such as a client's exit, don't count: the step may have nothing left to do but to return.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextvars import Context
-from typing import Any
+from typing import Any, Protocol
 
 from holdfast._handler.capacity.threads import Job, when_all_ended
 from holdfast._handler.runners.cleanup_code import waiting_frames
@@ -25,8 +26,20 @@ _PLUMBING = ("asyncio", "anyio", "asgiref", "holdfast", "holdfast_proto")
 """The packages whose cleanup ends no thread."""
 
 
+class StoppingStep(Protocol):
+    """The part of `AwaitedCalls` that this wait needs."""
+
+    def tasks(self) -> list[asyncio.Task[Any]]: ...
+
+    def may_finish_cleanup(self, task: asyncio.Task[Any]) -> bool: ...
+
+
 def after_present_wait(
-    task: asyncio.Task[Any], threads: Iterable[Job], coroutines: Iterable[object], interrupt: Callable[[], None]
+    step: StoppingStep,
+    task: asyncio.Task[Any],
+    threads: Iterable[Job],
+    coroutines: Iterable[object],
+    interrupt: Callable[[], None],
 ) -> None:
     """Call ``interrupt`` once, when the step's task has gone on, or can't expect anything more from its threads.
 
@@ -35,12 +48,33 @@ def after_present_wait(
     withdraw = when_all_ended(threads, have_ended.set)
     pending = [interrupt]
 
-    async def wait_for_threads() -> None:
+    async def wait_for_results() -> None:
         await have_ended.wait()
-        await let_passes_go_by(RESULT_PASSES)
+        tasks, passes = step.tasks(), 0
+        while passes < RESULT_PASSES:
+            await asyncio.sleep(0)
+            passes += 1
+            if cleaning := [*filter(step.may_finish_cleanup, tasks)]:
+                for each in cleaning:
+                    follow(each)
+                await asyncio.wait(cleaning)
+                passes = 0
         finish()
 
-    def finish(_: object = None) -> None:
+    def follow(followed: asyncio.Task[Any]) -> None:
+        # Either callback follows the task's own, so it runs right after the task's next turn.
+        if (awaited := awaited_future(followed)) is None:
+            loop.call_soon(after_turn, followed, context=Context())
+        else:
+            awaited.add_done_callback(lambda _: after_turn(followed), context=Context())
+
+    def after_turn(followed: asyncio.Task[Any]) -> None:
+        if pending and step.may_finish_cleanup(followed):
+            follow(followed)
+        elif followed is task or not followed.done():  # The result of an inner task has yet to reach the step.
+            finish()
+
+    def finish() -> None:
         if pending:
             withdraw()
             waiting.cancel()
@@ -48,13 +82,9 @@ def after_present_wait(
                 timer.cancel()
             pending.pop()()
 
-    waiting = loop.create_task(wait_for_threads(), context=Context())
+    waiting = loop.create_task(wait_for_results(), context=Context())
     timer = loop.call_later(CLEANUP_DELAY_SECONDS, finish, context=Context()) if _may_end_thread(coroutines) else None
-    # Either callback follows the task's own, so it runs right after the task's next turn.
-    if (awaited := awaited_future(task)) is None:
-        loop.call_soon(finish, context=Context())
-    else:
-        awaited.add_done_callback(finish, context=Context())
+    follow(task)
 
 
 async def let_passes_go_by(count: int) -> None:

@@ -560,6 +560,8 @@ class StepWait(_message.Message):
         """The end of a failed run waits for this step, which was asked to stop."""
         TIMED_OUT: StepWait._Kind.ValueType  # 6
         """This step has timed out, and its retry waits for its thread."""
+        LEFTOVER: StepWait._Kind.ValueType  # 7
+        """This step's retry waits for a task or a thread that may still change its data."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: StepWait.Kind.ValueType  # 0
@@ -575,6 +577,8 @@ class StepWait(_message.Message):
     """The end of a failed run waits for this step, which was asked to stop."""
     TIMED_OUT: StepWait.Kind.ValueType  # 6
     """This step has timed out, and its retry waits for its thread."""
+    LEFTOVER: StepWait.Kind.ValueType  # 7
+    """This step's retry waits for a task or a thread that may still change its data."""
 
     STEP_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -587,7 +591,7 @@ class StepWait(_message.Message):
     kind: Global___StepWait.Kind.ValueType
     waited_ms: _builtins.int
     argument: _builtins.str
-    """for RETRY: the parameter whose value may have changed"""
+    """for RETRY and LEFTOVER: the parameter whose value may have changed, or may still change"""
     def __init__(
         self,
         *,

@@ -328,16 +328,17 @@ class Step(Protocol):
     * a value that is too large to compare, or may hide its state, like a database cursor or a compressor. If such an
       object never changes, create it at module level or make it a resource.
 
-    A retry with unchanged data waits for up to five minutes while the failed execution has left a task or a thread
-    running. That includes any thread which the process has gained since the step began. The data is then compared anew.
+    A retry with unchanged data waits for up to five minutes while a call that the failed execution has awaited still
+    runs, or while one of its tasks or a thread of your own refers to that data. The data is then compared anew. An idle
+    pool, or a client's background task, delays nothing.
 
     While other steps run, a retry sees these changes without a warning:
 
     * an attribute of a function, and the order of an ``OrderedDict``;
     * state in C that belongs to an object which is callable or hashed by its content;
     * what a task or a thread changes after those five minutes;
-    * what a thread of your own pool changes after the retry is due, if that thread is older than the step, and holds
-      only a part of an argument, or data that a parallel step holds too.
+    * what leftover work changes after the retry is due, if it holds only a part of an argument, or data that a parallel
+      step holds too, and either runs in a thread that is older than the step or gets that data through a queue.
     """
 
     @overload

@@ -112,12 +112,17 @@ def test_the_advised_cancellation_leads_to_the_refund(shape: str, cancellations:
     play(scenario, 0, tmp_path)
 
 
-def test_why_names_the_argument_for_which_a_retry_waits(tmp_path: Path) -> None:
+@pytest.mark.parametrize("wait", [StepWait.RETRY, StepWait.LEFTOVER], ids=["changed", "held by a task"])
+def test_why_names_the_argument_for_which_a_retry_waits(tmp_path: Path, wait: StepWait.Kind.ValueType) -> None:
     reports = Service("reports")
 
-    async def load(day: int, sales: list[int]) -> None:
-        sales.pop()
+    async def connect() -> None:
         raise ConnectionError
+
+    async def load(day: int, sales: list[int]) -> None:
+        if wait == StepWait.RETRY:
+            sales.pop()
+        await asyncio.gather(asyncio.sleep(1_000, sales), connect())
 
     @reports.handler
     async def nightly(ctx: Context) -> None:
@@ -128,7 +133,7 @@ def test_why_names_the_argument_for_which_a_retry_waits(tmp_path: Path) -> None:
         run = await rig.client.send(nightly)
         await asyncio.sleep(50)
         [cause] = [each for each in await step_causes(rig, run.id) if each.step_wait]
-        assert (cause.name, cause.step_wait, cause.argument) == ("load", StepWait.RETRY, "sales")
+        assert (cause.name, cause.step_wait, cause.argument) == ("load", wait, "sales")
         assert "'sales'" in cause.text
         assert pb.Trouble.SAGA_WAITING not in [each.kind for each in await rig.troubles()]
 

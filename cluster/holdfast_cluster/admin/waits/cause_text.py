@@ -251,6 +251,11 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
         "the wait is limited, but doubles with each failure; set timeouts on the step's blocking calls, or give its "
         "worker `replace_hung_after`",
     ),
+    StepWait.LEFTOVER: (
+        "; the retry waits for a task or a thread that still runs, and may change its argument {argument!r}",
+        "the wait ends with that work, or after five minutes; let the step wait for the work that it starts, or give "
+        "that work a copy",
+    ),
     StepWait.RETRY: (
         "; the retry waits for the other steps, because its argument {argument!r} has changed or can't be compared",
         END_WAIT_OF_RETRY,

@@ -18,8 +18,8 @@ There are four answers because the errors cost differently. A mark is computed f
 stop a correct program, so it reads little and proves much before it objects. A digest that missed a difference would
 skip a write, so it reads everything. A detached step is in this process, so its objects need no checksum.
 
-`mutable_data`, `fingerprint`, `contents`, `opaque`, `streams`, `snapshot` and `lasting` answer a related question: does
-a failed step still hold what the handler passed? `retry_arguments` combines them.
+`mutable_data`, `fingerprint`, `contents`, `opaque`, `streams`, `snapshot`, `reach` and `lasting` answer a related
+question: does a failed step still hold what the handler passed? `retry_arguments` combines them.
 
 `walk` takes calls and values apart for all of these. The other modules say how far to go and what a part counts as.
 

@@ -180,12 +180,27 @@ def test_a_leftover_task_delays_no_retry_whose_data_outlives_the_handler(house) 
 @pytest.mark.parametrize(("seconds", "retry"), [(9.5, 10), (1000, 301)], ids=["ends", "hangs"])
 def test_a_retry_with_unchanged_data_waits_only_for_its_leftover_task(house, seconds, retry) -> None:
     async def send(amounts: list[int]) -> None:
-        await asyncio.gather(asyncio.sleep(seconds * house.failures), house.load(amounts, 1))
+        await asyncio.gather(asyncio.sleep(seconds * house.failures, amounts), house.load(amounts, 1))
 
     async def body(ctx: Context) -> None:
         await asyncio.gather(ctx.run(send, [250]), ctx.run(house.is_loaded.wait))
 
     assert (house.run(body, seconds=400), house.starts) == ([(0, 250), (retry, 250)], 1)
+
+
+def test_a_task_that_cannot_reach_the_data_of_its_step_delays_no_retry(house) -> None:
+    pings: list[asyncio.Task[None]] = []
+
+    async def send(amounts: list[int]) -> None:
+        pings.append(asyncio.create_task(asyncio.sleep(1000)))
+        await house.load(amounts, 1)
+
+    async def body(ctx: Context) -> None:
+        await asyncio.gather(ctx.run(send, [250]), ctx.run(house.is_loaded.wait))
+        for ping in pings:
+            ping.cancel()
+
+    assert house.run(body) == [(0, 250), (1, 250)]
 
 
 def test_steps_that_fail_together_share_one_search_for_tasks_and_later_ones_wait_for_the_next(
@@ -249,6 +264,52 @@ def test_a_retry_waits_while_a_thread_that_its_step_has_started_is_alive(house, 
         await asyncio.gather(ctx.run(send, job), ctx.run(finish, job if holder == "shared argument" else None))
 
     assert house.run(body, seconds=200) == [(100, 2)]
+
+
+def test_an_idle_pool_delays_no_retry_beside_a_keep_alive_step(house) -> None:
+    async def send(amounts: list[int]) -> None:
+        pool.submit(int).result(WAIT_SECONDS)
+        await house.load(amounts, 1)
+
+    async def body(ctx: Context) -> None:
+        keep_alive = ctx.run(asyncio.Event().wait)
+        try:
+            await ctx.run(send, [250])
+        finally:
+            keep_alive.cancel()
+
+    with ThreadPoolExecutor() as pool:
+        assert house.run(body) == [(0, 250), (1, 250)]
+
+
+def test_the_busy_pool_of_another_invocation_delays_no_retry(house) -> None:
+    has_begun, is_busy, may_end = asyncio.Event(), asyncio.Event(), threading.Event()
+    reports = Service("reports")
+
+    async def render(pages: list[int]) -> None:
+        await has_begun.wait()
+        with ThreadPoolExecutor() as pool:
+            pool.submit(lambda: may_end.wait(WAIT_SECONDS) and pages)
+            is_busy.set()
+            try:
+                await house.is_loaded.wait()
+            finally:
+                may_end.set()
+
+    @reports.handler
+    async def report(ctx: Context) -> None:
+        await ctx.run(render, [1])
+
+    async def send(amounts: list[int]) -> None:
+        has_begun.set()
+        await is_busy.wait()
+        await house.load(amounts, 1)
+
+    async def body(ctx: Context) -> None:
+        ctx.send(report)
+        await asyncio.gather(ctx.run(send, [250]), ctx.run(house.is_loaded.wait))
+
+    assert house.run(body, others=[reports]) == [(0, 250), (1, 250)]
 
 
 @pytest.fixture

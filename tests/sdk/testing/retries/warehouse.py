@@ -1,7 +1,7 @@
 """A client that fails once, and runs a handler on virtual time."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +38,9 @@ class Warehouse:
         self.note("work")
         await asyncio.sleep(seconds)
 
-    def run(self, body: Handler, *, seconds: int = 50, cancel_at: int = 0) -> list[tuple[int, Any]]:
+    def run(
+        self, body: Handler, *, seconds: int = 50, cancel_at: int = 0, others: Sequence[Service] = ()
+    ) -> list[tuple[int, Any]]:
         jobs = Service("jobs")
 
         @jobs.handler(retry=RetryPolicy(initial_interval=1, factor=1))
@@ -47,7 +49,7 @@ class Warehouse:
             await body(ctx)
 
         async def scenario(rig: WatchedRig) -> None:
-            await rig.deploy([jobs], take_over=False)
+            await rig.deploy([jobs, *others], take_over=False)
             sent = await rig.client.send(job)
             if cancel_at:
                 await asyncio.sleep(cancel_at)

@@ -1,63 +1,106 @@
 """Finds out whether a failed execution has left work behind, which may change the step's data during its retry.
 
-A task shows by its context whose it is. A thread that the application has started does not, so each thread counts
-that the process has gained since the step began. One from a pool may be older, but it must refer to the data. So the
-references are counted too, as in `snapshot`, to the parts that no other step holds.
+That a task or a thread exists says nothing, since pools and clients start theirs on first use and keep them. So work
+counts only in these cases:
+
+* the execution has awaited it, and it still runs;
+* it is a task of the execution, or a thread that is younger than the step, and its variables lead to the step's data;
+* the data has gained a reference, as in `snapshot`, while such a task or any thread of the application exists. That
+  finds the jobs in a pool's queue, but only for the parts that no other step holds.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Iterable, Iterator
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 from holdfast._handler.attempt.invocation import CURRENT
+from holdfast._handler.sameness.reach import reached_from, variables_of
+from holdfast._handler.steps.attempt.retry_arguments import RetryArguments
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_proto.system.asyncio_internals import context_of
 
 SEARCHED_TASKS_MAX = 1_000_000
 """Limit on all searches of one attempt, about half a second. A wide fan-out may have a search for each of its steps."""
-_TRACKED_THREADS = ("holdfast", "asyncio_")
+_TRACKED_THREADS = ("holdfast", "asyncio_", "AnyIO worker")
 """The prefixes of the names of those that `abandoned_threads` knows of, or that run no code of steps."""
 
 
 class LeftoverWork:
     """That of one attempt's failed steps."""
 
-    def __init__(self, executor: StepExecutor) -> None:
+    def __init__(self, executor: StepExecutor, arguments: RetryArguments) -> None:
         self._executor = executor
+        self._arguments = arguments
         self._tasks_left = SEARCHED_TASKS_MAX
-        self._unsearched: set[int] = set()  # the completion ids of the steps that may still have tasks
+        self._unsearched: set[int] = set()  # the completion ids of the steps that have failed since the last search
+        self._tasks: dict[int, WeakSet[asyncio.Task[Any]]] = {}  # what that has found, by completion id
+        self._reached: WeakKeyDictionary[threading.Thread, set[int]] = WeakKeyDictionary()  # the ids of values
 
     def note_failure(self, step: Step) -> None:
         self._unsearched.add(step.completion_id)
+        self._reached.clear()
 
     def allow_search(self) -> None:
         """Allow one more search, even beyond `SEARCHED_TASKS_MAX`."""
         self._tasks_left = max(self._tasks_left, 1)
+        self._reached.clear()
 
-    def may_change_data_of(self, step: Step, is_renewable: Callable[[object], bool]) -> bool:
-        """``is_renewable`` says whether a replay would protect a value. Call this after the step's error is freed."""
+    def name_of_held(self, step: Step) -> str:
+        """Return the name of the data that leftover work may change, or else "". The step's error must be freed."""
         if (watched := step.watched) is None:
-            return False
+            return ""
+        arguments = self._arguments
         abandoned, invocation_id, steps = self._executor.abandoned, step.invocation.id, (step.completion_id,)
-        if abandoned.awaitable_jobs(invocation_id, steps) or self._may_have_tasks(step):
-            return any(map(is_renewable, watched.values))
+        if abandoned.awaitable_jobs(invocation_id, steps) or (tasks := self._tasks_of(step)) is None:
+            return arguments.name_of_data(step)
+        reached = self._ids_from(task.get_coro() for task in tasks)
         if abandoned.has_any(invocation_id, steps):  # The retry has already waited for that thread in vain.
-            return False
-        if any(not each.name.startswith(_TRACKED_THREADS) for each in {*threading.enumerate()} - watched.threads):
-            return any(map(is_renewable, watched.values))
-        return _has_foreign_threads() and any(map(is_renewable, watched.with_new_referrers()))
+            return self._name_among(step, [reached])
+        if name := self._name_among(step, [reached, *self._reached_by_threads(watched.threads)]):
+            return name
+        if (tasks or _has_foreign_threads()) and any(map(arguments.is_renewable, watched.with_new_referrers())):
+            return arguments.name_of_data(step)
+        return ""
 
-    def _may_have_tasks(self, step: Step) -> bool:
-        """One search serves all steps that have failed before it."""
-        if step.completion_id in self._unsearched and self._tasks_left > 0:
+    def _name_among(self, step: Step, reached: list[set[int]]) -> str:
+        """Return the name of the step's first value that has a mutable part with one of these ids."""
+        arguments = self._arguments
+        for name, value in arguments.named_data(step) if any(reached) else ():
+            parts = reached_from([value], arguments.lasting, opens_clients=False)
+            if any(arguments.is_renewable(parts[key]) for ids in reached for key in parts.keys() & ids):
+                return name
+        return ""
+
+    def _ids_from(self, roots: Iterable[object]) -> set[int]:
+        return {*reached_from(roots, self._arguments.lasting, opens_clients=True)}
+
+    def _reached_by_threads(self, older: frozenset[threading.Thread]) -> Iterator[set[int]]:
+        """One look at a thread serves all steps that have failed before it."""
+        for thread in threading.enumerate():
+            if thread not in older and not thread.name.startswith(_TRACKED_THREADS):
+                if thread not in self._reached:
+                    self._reached[thread] = self._ids_from(variables_of(thread))
+                yield self._reached[thread]
+
+    def _tasks_of(self, step: Step) -> list[asyncio.Task[Any]] | None:
+        """Return None if they are unknown until the next search. One serves all steps that have failed before it."""
+        if (step.completion_id in self._unsearched or step.completion_id in self._tasks) and self._tasks_left > 0:
             tasks = asyncio.all_tasks(self._executor.loop)
             self._tasks_left -= len(tasks)
-            owners = (each[CURRENT] for each in map(context_of, tasks) if each is not None and CURRENT in each)
-            self._unsearched &= {number for invocation, _, number in owners if invocation is step.invocation}
-        return step.completion_id in self._unsearched
+            self._unsearched, self._tasks = set(), {}
+            for task in tasks:
+                if (context := context_of(task)) is not None and CURRENT in context:
+                    invocation, _, number = context[CURRENT]
+                    if invocation is step.invocation:
+                        self._tasks.setdefault(number, WeakSet()).add(task)
+        if step.completion_id in self._unsearched:
+            return None
+        return [task for task in self._tasks.get(step.completion_id, ()) if not task.done()]
 
 
 def _has_foreign_threads() -> bool:

@@ -56,9 +56,9 @@ class RetryArguments:
     """Compares the arguments of one attempt's steps."""
 
     def __init__(self, handler: Callable[..., Any]) -> None:
-        self._lasting = LastingValues(handler)
-        self._app = self._lasting.app
-        self._explicit = Fingerprints(self._app, self._lasting.includes)
+        self.lasting = LastingValues(handler)
+        self._app = self.lasting.app
+        self._explicit = Fingerprints(self._app, self.lasting.includes)
         # Each has its own limit on large values, so that none keeps an explicit argument from being compared.
         self._bound_members_left = self._large_members_left = LARGE_MEMBERS_MAX  # for bound values, and for snapshots
         self._large: dict[int, tuple[object, Contents]] = {}  # the latest large bound values, by their ids
@@ -86,7 +86,7 @@ class RetryArguments:
             uses = self._use(step, [each.value for each in explicit])
             explicit = [] if step.policy.at_most_once else self._explicit.of(explicit, known)
             bound: list[tuple[str, BoundValue]] = []
-            for name, value in bound_data(step.function, _functions_in(explicit), self._lasting):
+            for name, value in bound_data(step.function, _functions_in(explicit), self.lasting):
                 if id(value) in known_bound:
                     known_bound[id(value)].share()
                 else:
@@ -105,7 +105,7 @@ class RetryArguments:
             streams = [Stream(each.value, self._app) for each in earlier[1].streams]
             uses = self._use(step, [value])
             return BoundValue((value,), earlier[1], streams, uses, has_missed_turn=True)
-        contents = Contents(value, self._app, self._lasting.near, max(self._bound_members_left, SMALL_MEMBERS_MAX))
+        contents = Contents(value, self._app, self.lasting.near, max(self._bound_members_left, SMALL_MEMBERS_MAX))
         parts = [each.value for each in contents.streams]
         if contents.members <= SMALL_MEMBERS_MAX:
             parts += (each.value for each in contents.parts)
@@ -142,7 +142,7 @@ class RetryArguments:
             if self._is_reader.get(_identity(step), True):
                 call = [step.function, *step.args, *step.kwargs.values()]
                 members_max = max(self._large_members_left, SMALL_MEMBERS_MAX)
-                snapshot = Snapshot(call, self._app, self._lasting.known, members_max)
+                snapshot = Snapshot(call, self._app, self.lasting.known, members_max)
                 step.keep_snapshot(snapshot)
                 members_left -= snapshot.members
                 if snapshot.members > SMALL_MEMBERS_MAX:
@@ -162,7 +162,7 @@ class RetryArguments:
         if is_retried_in_place(step.function):
             return bool(self.name_of_unproven(step))
         arguments = (*step.args, *step.kwargs.values())
-        return holds_mutable_data(step.function, arguments, self._app, self._lasting.around_handler)
+        return holds_mutable_data(step.function, arguments, self._app, self.lasting.around_handler)
 
     def has_only_read(self, step: Step) -> bool:
         """Return whether the step is a reader, and has changed nothing so far."""
@@ -183,29 +183,30 @@ class RetryArguments:
         if step.watched is None:
             return self._unread_data(step)
         for argument in step.watched.explicit:
-            if may_have_changed(argument, self._app) and not self._lasting.includes(argument.value):
+            if may_have_changed(argument, self._app) and not self.lasting.includes(argument.value):
                 return name_of(argument, step.function)
         return next((name for name, value in step.watched.bound if not self._is_unchanged(value)), "")
 
     def _is_unchanged(self, bound: BoundValue) -> bool:
-        if self._lasting.includes(bound.value):
+        if self.lasting.includes(bound.value):
             return True
-        if any(id(part) not in self._lasting.known for part in bound.changed_parts()):
+        if any(id(part) not in self.lasting.known for part in bound.changed_parts()):
             return False
-        return all(map(self._lasting.may_hold, bound.contents.unknown()))
+        return all(map(self.lasting.may_hold, bound.contents.unknown()))
+
+    def named_data(self, step: Step) -> list[tuple[str, object]]:
+        """Return the arguments and variables of a step that is watched."""
+        assert step.watched is not None, "it has such data"
+        explicit = [(name_of(each, step.function), each.value) for each in step.watched.explicit]
+        return explicit + [(name, each.value) for name, each in step.watched.bound]
 
     def name_of_data(self, step: Step) -> str:
-        """Return the name of the first argument or variable with mutable data in a step that is watched."""
-        assert step.watched is not None, "it has such data"
-        names = [name_of(each, step.function) for each in step.watched.explicit] + [
-            name for name, _ in step.watched.bound
-        ]
-        named = zip(names, step.watched.values, strict=True)
-        return next((name for name, value in named if self.is_renewable(value)), "closure")
+        """Return the name of the first of those that a replay would build again, or else ""."""
+        return next((name for name, value in self.named_data(step) if self.is_renewable(value)), "")
 
     def is_renewable(self, value: object) -> bool:
         """Return whether this is mutable data, which a replay would build again."""
-        return holds_mutable_data(None, [value], self._app) and not self._lasting.may_hold(value)
+        return holds_mutable_data(None, [value], self._app) and not self.lasting.may_hold(value)
 
     def name_of_collected(self, step: Step) -> str:
         """Return the name of a variable whose entries from other steps a replay may lose, or else ""."""
@@ -218,9 +219,9 @@ class RetryArguments:
         """Return the name of mutable data in a step that began alone, or else ""."""
         explicit = explicit_arguments(step.function, step.args, step.kwargs)
         named = [(name_of(each, step.function), each.value) for each in explicit]
-        named += (each for each in bound_data(step.function, (), self._lasting) if not self._use_of(each[1]))
+        named += (each for each in bound_data(step.function, (), self.lasting) if not self._use_of(each[1]))
         for name, value in named:
-            if holds_mutable_data(None, [value], self._app) and not self._lasting.includes(value):
+            if holds_mutable_data(None, [value], self._app) and not self.lasting.includes(value):
                 return name
         return ""
 

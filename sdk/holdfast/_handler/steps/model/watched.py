@@ -122,10 +122,6 @@ class Watched(NamedTuple):
     counts: list[int]  # of the references to its cells and parts; see `leftover_work`
     threads: frozenset[Thread]  # those of the process before the step began; likewise
 
-    @property
-    def values(self) -> list[object]:
-        return [each.value for each in self.explicit] + [each.value for _, each in self.bound]
-
     def count_references(self) -> None:
         """Call this just before the step starts."""
         self.counts[:] = self._count()

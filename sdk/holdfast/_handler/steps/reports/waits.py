@@ -30,7 +30,7 @@ class StepWaits:
     def report(
         self,
         steps: Iterable[Step],
-        held: Mapping[Step, str],
+        held: Mapping[Step, tuple[StepWait.Kind.ValueType, str]],
         threads: Mapping[int, str],
         before_undos: Container[int],
         *,
@@ -43,8 +43,9 @@ class StepWaits:
         for the steps that were asked to stop."""
         found = {(number, StepWait.UNDOS): (name, "") for number, name in threads.items() if number in before_undos}
         for step in steps:
+            argument = ""
             if step in held:
-                kind = StepWait.RETRY
+                kind, argument = held[step]
             elif step.phase is RUNNING and step.is_commit and is_cancel_postponed:
                 kind = StepWait.CANCELLATION
             elif step.phase is RUNNING and step.completion_id in before_undos:
@@ -55,7 +56,7 @@ class StepWaits:
                 kind = StepWait.TIMED_OUT
             else:
                 continue
-            found[step.completion_id, kind] = step.name, held.get(step, "")
+            found[step.completion_id, kind] = step.name, argument
         self._since_ms = {key: self._since_ms.get(key, now_ms) for key in found}
         waits = [
             StepWait(

@@ -58,7 +58,7 @@ class Part:
     def clear_cached(self) -> None:
         """Undo the use of its cached properties, whose values the step may have changed as well."""
         for name in self.cached:
-            vars(self.value).pop(name, None)
+            _DICT.pop(vars(self.value), name, None)
         self.cached, self.members = (), _members_of(self.value)
 
 

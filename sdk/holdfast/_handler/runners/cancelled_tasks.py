@@ -30,7 +30,7 @@ class CancelledTasks:
     """Create it when the first cancellation is raised."""
 
     def __init__(self, journal: Journal, loop: InvocationLoop, cancellation: TaskCancellation) -> None:
-        self._rule = CleanupOnly(loop.invocation, journal, self._serial_unless_late)
+        self._rule = CleanupOnly(loop.invocation, journal, _RUN_TASKS, self._serial_unless_late)
         self._late_tasks: set[int] = set()  # The serials of those that cancelled code has created.
         self._journal = journal
         self._loop = loop

@@ -3,9 +3,10 @@
 ``except TerminalError`` and ``except Exception`` catch a cancellation, because refunds are written that way. A handler
 that leaves such a clause gets the cancellation again, as a *refusal*: a `Cancelled` that is no Exception.
 
-That would also pass a refund further out, as around a loop that skips failed items. So a refusal becomes an Exception
-for each such clause that raises it again, or that returns and has not caught the cancellation before. The interpreter
-reports each handler that an error is about to enter, and the error's class is then changed.
+That would also pass a refund further out, as around a loop that skips failed items. So a refusal becomes an Exception,
+once, for each ``try`` or ``with`` that the cancellation would have reached if nothing had caught it, and for each
+clause that raises or returns. The interpreter reports each handler that an error is about to enter, and the error's
+class is then changed.
 
 Nothing is recorded for a refusal. It follows from the handler's code and the journal, so a replay repeats it.
 """
@@ -22,7 +23,7 @@ from typing import Any, cast
 from holdfast._handler.attempt.invocation import Invocation, current
 from holdfast._handler.diagnostics.location import OWNERS, caller
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.runners.cleanup_code import is_handling
+from holdfast._handler.runners.cleanup_code import is_handling, running_frames
 from holdfast._handler.runners.control_flow import Sequel, clause_entries, sequel_of_clause
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
@@ -32,6 +33,9 @@ logger = SdkLogger()
 
 _TOOL_IDS = (4, 3)
 """Those that `sys.monitoring` does not reserve."""
+
+_Handler = tuple[int, CodeType, int]
+"""A task's serial, and the code and offset of an exception handler."""
 
 
 class CancellationIgnored(BaseException):
@@ -43,19 +47,26 @@ class _Refusal(BaseException):
 
     classes: tuple[type[Any], type[Any]]
     """Without and with Exception among their bases."""
+    number: int
 
 
 class CleanupOnly:
     """Judges the running code of one attempt, once a cancellation has been raised in it."""
 
-    def __init__(self, invocation: Invocation, journal: Journal, task_serial: Callable[[], int | None]) -> None:
-        """``task_serial`` identifies the running task. It returns None for one that has never been allowed to work."""
+    def __init__(
+        self, invocation: Invocation, journal: Journal, outermost: CodeType, task_serial: Callable[[], int | None]
+    ) -> None:
+        """The ``outermost`` code calls the handler's. ``task_serial`` identifies the running task, and returns None for
+        one that has never been allowed to work."""
+        self._outermost = outermost
         self._invocation = invocation
         self._journal = journal
         self._task_serial = task_serial
-        self._entered: set[tuple[int, CodeType, int]] = set()  # the returning clauses that have caught one, by task
-        self._refused: set[int] = set()  # the tasks whose refusal no such clause has caught
-        self._has_warned = False
+        self._entered: set[_Handler] = set()  # those that the cancellation has entered as an Exception
+        self._around: set[_Handler] = set()  # those around the ones that have caught its first error
+        self._refused: set[int] = set()  # the tasks whose latest refusal has entered none as an Exception
+        self._passed_on: dict[_Handler, int] = {}  # the number of the first refusal that each has raised again
+        self._refusals = 0
         self._is_monitored = _monitor_handlers()
 
     def is_cleanup(self, frames: Sequence[FrameType]) -> bool:
@@ -75,7 +86,9 @@ class CleanupOnly:
     def refuse(self, task: int, error: Cancelled, frames: Sequence[FrameType]) -> BaseException:
         """Return what to raise in a task that has got the cancellation before."""
         self._journal.cancellation.note_refused_work()
-        self._warn_once()
+        if not self._refusals:
+            self._warn()
+        self._refusals += 1
         if task in self._refused:
             ignored = CancellationIgnored(error.message)
             ignored.__cause__ = error
@@ -83,7 +96,7 @@ class CleanupOnly:
         self._refused.add(task)
         classes = _refusal_classes(type(error))
         refusal = BaseException.__new__(classes[False], *error.args)
-        vars(refusal).update(vars(error), classes=classes)
+        vars(refusal).update(vars(error), classes=classes, number=self._refusals)
         if not self._is_monitored:  # Only the first clause can be served then.
             entries = ((it.f_code, at) for it in reversed(frames) for at in clause_entries(it.f_code, it.f_lasti))
             if (first := next((each for each in entries if _sequel(*each) is not None), None)) is not None:
@@ -93,17 +106,29 @@ class CleanupOnly:
     def enter_handler(self, code: CodeType, entry: int, error: BaseException) -> None:
         """Note that a cancellation is about to enter a handler. Give a refusal the class for that."""
         sequel, task = _sequel(code, entry), self._task_serial()
-        is_caught = sequel is Sequel.RAISES
-        if sequel is Sequel.RETURNS and task is not None and (task, code, entry) not in self._entered:
-            self._entered.add((task, code, entry))
-            self._refused.discard(task)
-            is_caught = True
-        if isinstance(error, _Refusal):
-            error.__class__ = error.classes[is_caught]
+        handler = -1 if task is None else task, code, entry
+        if not isinstance(error, _Refusal):
+            self._entered.add(handler)
+            self._note_handlers_around(handler)
+            return
+        is_due = handler in self._around or (sequel is Sequel.RETURNS and task is not None)
+        if is_first := is_due and handler not in self._entered:
+            self._entered.add(handler)
+            self._refused.discard(handler[0])
+        # Nested calls of one function share a handler, and one refusal must enter it in each of them.
+        is_passed_on = sequel is Sequel.RAISES and self._passed_on.setdefault(handler, error.number) == error.number
+        error.__class__ = error.classes[is_first or is_passed_on]
 
-    def _warn_once(self) -> None:
+    def _note_handlers_around(self, handler: _Handler) -> None:
+        task, code, entry = handler
+        places = [(code, entry), *((frame.f_code, frame.f_lasti) for frame in running_frames(self._outermost))]
+        for each, offset in places:
+            if OWNERS[each.co_filename] is not None:
+                self._around.update((task, each, at) for at in clause_entries(each, offset))
+
+    def _warn(self) -> None:
         invocation = self._invocation
-        if not (self._has_warned or invocation.replaying):
+        if not invocation.replaying:
             logger.warning(
                 "%s is cancelled and can only clean up, so its operation in %s is refused: "
                 "put cleanup inside except or finally",
@@ -111,7 +136,6 @@ class CleanupOnly:
                 caller(),
                 extra={"holdfast": (invocation, True)},
             )
-        self._has_warned = True
 
 
 def _sequel(code: CodeType, entry: int) -> Sequel | None:

@@ -135,9 +135,10 @@ def _is_wait(instruction: dis.Instruction) -> bool:
     return is_await or (is_result and instruction.argval == "result")
 
 
-def clause_entries(code: CodeType, offset: int) -> list[int]:
+@lru_cache(maxsize=1_024)
+def clause_entries(code: CodeType, offset: int) -> tuple[int, ...]:
     """Return the offsets at which an error here may enter handlers, innermost first."""
-    return list(_Handlers(code).entries_around(offset))
+    return tuple(_Handlers(code).entries_around(offset))
 
 
 @lru_cache(maxsize=1_024)

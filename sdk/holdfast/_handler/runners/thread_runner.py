@@ -247,7 +247,7 @@ class ThreadRunner:
         stop, self._owed = journal.cancellation.stop, None
         journal.cancellation.take_request()
         if journal.cancellation.guard is None and journal.rules >= CLEANUP_RULES:
-            rule = CleanupOnly(self.invocation, journal, lambda: self.task_serial)
+            rule = CleanupOnly(self.invocation, journal, ThreadRunner._run.__code__, lambda: self.task_serial)
             journal.cancellation.set_guard(partial(self._check_work, rule), rule.enter_handler)
         spared = {} if stop is None else {id(future): future.cleanup_call for future in stop.take_spared()}
         if stop is not None:

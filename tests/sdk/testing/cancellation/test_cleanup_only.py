@@ -435,6 +435,25 @@ async def refund_in_a_context_manager(ctx: Context) -> None:
                 await optional_mails(ctx)
 
 
+async def refund_in_a_loop(ctx: Context) -> None:
+    for _ in range(3):
+        try:
+            await optional_mails(ctx)
+        except TerminalError:
+            await ctx.run(note, "refund")
+    await ctx.run(note, "went on")
+
+
+async def refund_in_an_exit(ctx: Context) -> None:
+    class Paid(contextlib.AbstractAsyncContextManager):
+        async def __aexit__(self, kind, error, trace):
+            if isinstance(error, TerminalError):
+                await ctx.run(note, "refund")
+
+    async with Paid():
+        await optional_mails(ctx)
+
+
 async def refund_after_an_optional_step(ctx: Context) -> str:
     try:
         try:
@@ -499,7 +518,15 @@ def blocking_refund(ctx: Context) -> str:
     return "shipped"
 
 
-FURTHER_OUT = (refund_and_raise, refund_in_a_helper, refund_in_a_context_manager, refund_for_tasks, blocking_refund)
+FURTHER_OUT = (
+    refund_and_raise,
+    refund_in_a_loop,
+    refund_in_an_exit,
+    refund_in_a_helper,
+    refund_in_a_context_manager,
+    refund_for_tasks,
+    blocking_refund,
+)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError, saga
+from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, saga
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
@@ -193,6 +193,49 @@ async def test_a_cancellation_leads_into_no_fallback_for_an_at_most_once_step(is
 
     assert await cancelled_during_the_booking(code) == end
     assert hotel.ledger == ["booked"]
+
+
+@pytest.mark.parametrize("limit", [None, Limit(1, "hotel")])
+async def test_a_crash_and_a_cancellation_lead_into_no_fallback_for_an_at_most_once_step(limit):
+    async def code(ctx: Context) -> None:
+        try:
+            await ctx.step(at_most_once=True, limit=limit)(book)
+        except TerminalError:
+            await ctx.run(note, "fallback")
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(hotel.is_asked.is_set)
+        await run.cancel()
+        await engine.crash()
+        with pytest.raises(TerminalError) as failed:
+            await run.result()
+    assert failed.value.metadata == {"outcome": "unknown"}
+    assert "fallback" not in hotel.ledger
+
+
+async def test_an_at_most_once_step_that_waits_for_its_permit_is_simply_cancelled():
+    one = Limit(1, "hotel")
+
+    async def code(ctx: Context, holds: bool) -> str:
+        if holds:
+            async with ctx.hold(one):
+                await ctx.sleep("1d")
+        try:
+            await ctx.step(at_most_once=True, limit=one)(book)
+        except Cancelled:
+            return "cancelled"
+        return "booked"
+
+    services, handler = served(code)
+    async with Engine(services, replay="always") as engine:
+        await engine.send(handler, True)
+        await engine.advance(1)
+        run = await engine.send(handler, False)
+        await engine.advance(600)
+        await run.cancel()
+        assert await run.result() == "cancelled"
 
 
 @pytest.mark.parametrize("goes_on", [False, True])

@@ -28,6 +28,7 @@ from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.runner import Outcome
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.model.at_most_once import StartRefused, may_have_been_cut_off
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.wait_table import Event
 from holdfast.context import Context
@@ -197,6 +198,8 @@ class Running(Loaded):
             for step in issuer.new_steps:
                 if not step.is_settled:
                     steps.append(step)
+                elif may_have_been_cut_off(step, follows_crash=bool(attempt.opening.crashes)):
+                    attempt.create_steps().step_finished(step.with_outcome_of_earlier_execution(), None, StartRefused())
                 else:
                     out.report_unbegun([step])
             issuer.new_steps = []

@@ -25,6 +25,15 @@ class StartRefused(Exception):
     """The outcome of an execution that the node did not allow, because the step has started before."""
 
 
+def may_have_been_cut_off(step: Step, *, follows_crash: bool) -> bool:
+    """Return whether a replayed step, which a cancellation keeps from asking to start, must report an unknown outcome.
+
+    A plain cancellation would lead into its fallback. Without a crash, one with a limit was waiting for its permit."""
+    if not (step.policy.at_most_once and step.again and step.is_stopping) or step.start_token:
+        return False
+    return follows_crash or bool(step.failures) or step.policy.limit is None
+
+
 def request_frame(step: Step) -> bytes:
     """Return the frame that asks to start the step."""
     step.set_start_token(step.start_token or secrets.randbits(64) | 1)

@@ -522,7 +522,7 @@ def _close_unbegun_arguments(coroutine: object) -> None:
 
 
 def _is_unbegun(value: object) -> TypeGuard[CoroutineType[Any, Any, Any]]:
-    return type(value) is CoroutineType and inspect.getcoroutinestate(value) == inspect.CORO_CREATED
+    return type(value) is CoroutineType and inspect.getcoroutinestate(cast("Any", value)) == inspect.CORO_CREATED
 
 
 def _close_generator(generator: AsyncGenerator[Any, Any]) -> None:

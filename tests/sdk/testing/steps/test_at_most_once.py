@@ -234,15 +234,15 @@ async def test_an_interceptor_cannot_repeat_the_step() -> None:
     assert runs == [1]
 
 
-async def test_a_cancelled_step_raises_cancelled_and_is_not_started_again() -> None:
+async def test_a_cancelled_step_that_a_crash_cuts_off_has_an_unknown_outcome_and_is_not_started_again() -> None:
     gate, service = Gate(), Service("bank")
 
     @service.handler
     async def pay(ctx: Context) -> str:
         try:
             return await ctx.step(at_most_once=True)(gate.waits)
-        except Cancelled:
-            return await ctx.awakeable(str)
+        except OutcomeUnknown:
+            return "ask the bank"
 
     async with Engine([service]) as engine:
         handle = await start(engine, pay, gate)
@@ -250,7 +250,7 @@ async def test_a_cancelled_step_raises_cancelled_and_is_not_started_again() -> N
         await pass_time(engine, 1)
         await engine.crash("app")
         await engine.advance(120)
-        assert (gate.started, detail_of(engine, handle.id).awaiting[0].awakeable_id[:5]) == (1, "sign_")
+        assert (gate.started, await handle.result()) == (1, "ask the bank")
 
 
 @pytest.mark.parametrize(("keep_through", "expected", "runs"), [(1, "OutcomeUnknown", 1), (0, "done", 2)])

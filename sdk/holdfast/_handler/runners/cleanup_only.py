@@ -95,8 +95,8 @@ class CleanupOnly:
             return ignored
         self._refused.add(task)
         classes = _refusal_classes(type(error))
-        refusal: Any = BaseException.__new__(classes[False], *error.args)
-        vars(refusal).update(vars(error), classes=classes, number=self._refusals)
+        refusal = cast("Any", BaseException).__new__(classes[False], *error.args)
+        refusal.__dict__ |= {**vars(error), "classes": classes, "number": self._refusals}
         if not self._is_monitored:  # Only the first clause can be served then.
             entries = ((it.f_code, at) for it in reversed(frames) for at in clause_entries(it.f_code, it.f_lasti))
             if (first := next((each for each in entries if _sequel(*each) is not None), None)) is not None:

@@ -196,7 +196,8 @@ async def test_a_cancellation_leads_into_no_fallback_for_an_at_most_once_step(is
 
 
 @pytest.mark.parametrize("limit", [None, Limit(1, "hotel")])
-async def test_a_crash_and_a_cancellation_lead_into_no_fallback_for_an_at_most_once_step(limit):
+@pytest.mark.parametrize("replay", ["never", "always"])
+async def test_a_crash_and_a_cancellation_lead_into_no_fallback_for_an_at_most_once_step(limit, replay):
     async def code(ctx: Context) -> None:
         try:
             await ctx.step(at_most_once=True, limit=limit)(book)
@@ -204,7 +205,7 @@ async def test_a_crash_and_a_cancellation_lead_into_no_fallback_for_an_at_most_o
             await ctx.run(note, "fallback")
 
     services, handler = served(code)
-    async with Engine(services, replay="never") as engine:
+    async with Engine(services, replay=replay) as engine:
         run = await engine.send(handler)
         await until(hotel.is_asked.is_set)
         await run.cancel()

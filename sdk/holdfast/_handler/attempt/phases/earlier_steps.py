@@ -54,7 +54,7 @@ def _warn_of_lost_outcomes(unadopted: list[Step], failed: Sequence[ep.StepReport
     stopped = {number for step in unadopted if step.has_limited_wait and not step.again for number in step.after}
     stopped -= {report.step for report in failed}
     for step in unadopted:
-        if step.again and step.completion_id in stopped:
+        if step.again and step.completion_id in stopped and not step.policy.at_most_once:
             logger.warning(
                 "%s is cancelled without a result. If an earlier attempt has begun it, its outcome is lost with that "
                 "attempt, and the handler does not undo it: check its effect, and use a saga for such work",

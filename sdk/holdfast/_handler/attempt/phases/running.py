@@ -191,6 +191,7 @@ class Running(Loaded):
             if (retries := attempt.steps.retries) is not None:
                 suspension.limit_delay(attempt.steps, attempt.suspension)
         steps: list[Step] = []
+        cut_off: tuple[Step, ...] = ()
         if issuer.new_steps and not (retries is not None and retries.must_replay):
             if attempt.is_speculative:
                 return  # No step starts before the calls ahead are durable; the confirmation leads here again.
@@ -199,7 +200,7 @@ class Running(Loaded):
                 if not step.is_settled:
                     steps.append(step)
                 elif may_have_been_cut_off(step, follows_crash=bool(attempt.opening.crashes)):
-                    attempt.create_steps().step_finished(step.with_outcome_of_earlier_execution(), None, StartRefused())
+                    cut_off += (step,)
                 else:
                     out.report_unbegun([step])
             issuer.new_steps = []
@@ -214,6 +215,9 @@ class Running(Loaded):
             if journal.signals is not None and attempt.suspension is None and not runner.should_suspend:
                 frames += journal.signals.take_report()  # The node reads one piece faster than two.
             out.send_frames(frames)
+        for step in cut_off:  # The cancellation's own step has begun, and keeps the attempt from suspending.
+            if attempt.steps is not None:
+                attempt.steps.step_finished(step.with_outcome_of_earlier_execution(), None, StartRefused())
         if has_adopted and attempt.steps is not None and attempt.steps.adoption is not None:
             attempt.steps.adoption.resume()
         if attempt.suspension is not None or runner.should_suspend or retries is not None:

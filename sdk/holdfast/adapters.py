@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Callable, Coroutine, Generator, Hashable
+from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, cast
 from uuid import UUID
 
+from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.invocation import CURRENT, current
 from holdfast._handler.diagnostics.location import skip_paths
 from holdfast._handler.features.adapter_runs import AdapterRun
@@ -54,6 +55,7 @@ __all__ = [
     "retry_by_replay",
     "skip_frames",
     "was_cancelled",
+    "watch_data",
     "without_handover",
 ]
 
@@ -144,8 +146,34 @@ def is_in_step() -> bool:
     return invocation is not None and not is_handler
 
 
+def watch_data(
+    name: str,
+    value: object,
+    *,
+    compared: Iterable[object] | None = None,
+    copy: object = None,
+    without: Iterable[object] = (),
+) -> None:
+    """In an agent's step: note a value that the application's code is about to use, or the closure of a function.
+
+    If the step fails, it is retried in place only if that is provably unchanged, or outlives the handler. If the step
+    works on a ``copy``, then ``compared`` has the parts that are not copied. ``name`` stands for the value in messages.
+    The closure's variables with the values in ``without`` are left out.
+    """
+    invocation, is_handler, step = CURRENT.get()
+    if invocation is None or is_handler or value is None:
+        return
+    attempt = cast("Attempt | None", invocation.active_attempt)
+    if attempt is None or attempt.steps is None:
+        retry_by_replay(name)
+    else:
+        attempt.steps.arguments.watch(
+            notes_of(invocation, step), name, value, compared=compared, copy=copy, without=without
+        )
+
+
 def retry_by_replay(name: str) -> None:
-    """In an agent's step: declare that it runs the application's code, which may change all that the run holds.
+    """In an agent's step: declare that it may have changed data which `watch_data` does not cover.
 
     If the step fails, its retry waits for a replay of the handler. ``name`` stands for that data in messages.
     """

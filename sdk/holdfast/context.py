@@ -328,6 +328,12 @@ class Step(Protocol):
     * a value that is too large to compare, or may hide its state, like a database cursor or a compressor. If such an
       object never changes, create it at module level or make it a resource.
 
+    The wait for the other steps has no limit, so one that the handler ends only later, such as a keep-alive, blocks the
+    retry. After a minute the app logs a warning, which names the step and the data.
+
+    An agent's tool, hook or graph node needs no replay if its arguments, its closures and the files and tables in its
+    ``deps`` or state are provably unchanged. For those, a change by the handler counts too.
+
     A retry with unchanged data waits for up to five minutes while a call that the failed execution has awaited still
     runs, or while one of its tasks or a thread of your own refers to that data. The data is then compared anew. An idle
     pool, or a client's background task, delays nothing.

@@ -16,6 +16,7 @@ from holdfast.agents._recording.values import warn_once
 from holdfast.agents._shared_data import shared
 from holdfast.agents.scripted import Reply, ScriptedModel
 from holdfast.testing import Engine
+from tests.sdk.testing.retries.warehouse import Warehouse
 
 pytestmark = pytest.mark.slow
 RETRY = RetryPolicy(initial_interval=0.01)
@@ -322,10 +323,10 @@ async def error_hook(client, take, deps):
     await durable(Agent(TestModel(), name="clerk", tools=[publish], capabilities=[Fallback()])).run("Go")
 
 
-@pytest.mark.parametrize(
-    "run",
-    [guardrail, on_handoff, output_validator, graph_node, graph_task, tool_middleware, error_hook],
-)
+HOOKS = [guardrail, on_handoff, output_validator, graph_node, graph_task, tool_middleware, error_hook]
+
+
+@pytest.mark.parametrize("run", HOOKS)
 async def test_a_retried_hook_or_node_gets_its_closure_unchanged(run):
     def build():
         items, taken = ["a", "b", "c", "d"], []
@@ -339,6 +340,112 @@ async def test_a_retried_hook_or_node_gets_its_closure_unchanged(run):
         return take, taken
 
     assert await play(run, build, calls=["publish"] * (run in (on_handoff, tool_middleware))) == ["d"]
+
+
+@pytest.mark.parametrize("run", [pydantic_ai, openai_agents, langchain, *HOOKS])
+async def test_a_tool_hook_or_node_with_unchanged_data_is_retried_without_a_replay(run):
+    executions = []
+
+    def build():
+        executions.append("handler")
+        items, file = ["a", "b"], BytesIO(b"1900")
+
+        def look(deps: Deps) -> str:
+            deps.notes += ["undone"] * (run not in HOOKS)
+            if step_attempt() == 1:
+                executions.append("failure")
+                raise ConnectionError
+            return f"{items[0]} {file.tell()}"
+
+        return look, None
+
+    await play(run, build, calls=["publish"] * (run not in HOOKS or run in (on_handoff, tool_middleware)))
+    assert (executions.count("handler"), "failure" in executions) == (1, True)
+
+
+async def look_up(city: str) -> str:
+    if step_attempt() == 1:
+        raise ConnectionError
+    return "sunny"
+
+
+def counting_tool():
+    calls = []
+
+    async def count(city: str) -> str:
+        calls.append(city)
+        return await look_up(city)
+
+    return count
+
+
+@pytest.mark.parametrize("kind", ["agent", "agent whose tool changes its lasting closure", "graph"])
+def test_a_retry_does_not_wait_for_a_keep_alive_step(tmp_path, kind):
+    from langgraph.graph import START, MessagesState, StateGraph
+    from pydantic_ai import Agent
+
+    from holdfast.agents.langgraph import durable as durable_graph
+    from holdfast.agents.pydantic_ai import durable
+
+    async def ask(state: MessagesState) -> None:
+        await look_up("Oslo")
+
+    house = Warehouse(tmp_path)
+    agent = durable(Agent("test", name="clerk", tools=[look_up if kind == "agent" else counting_tool()]))
+    graph = durable_graph(StateGraph(MessagesState).add_node(ask).add_edge(START, "ask").compile())
+
+    async def body(ctx: Context) -> None:
+        keep_alive = ctx.run(asyncio.Event().wait)
+        try:
+            await (graph.ainvoke({"messages": ["Go"]}) if kind == "graph" else agent.run("Go", deps=Deps()))
+        finally:
+            keep_alive.cancel()
+
+    house.run(body)
+    assert house.starts == 1
+
+
+@pytest.mark.parametrize(("changes", "starts"), [(False, 1), (True, 2)])
+async def test_an_agent_in_the_closure_of_a_tool_needs_a_replay_only_if_its_own_tools_change_data(changes, starts):
+    from pydantic_ai import Agent
+
+    started = []
+
+    def build():
+        started.append(1)
+        seen = []
+
+        async def note() -> None:
+            seen.extend(["noted"] * changes)
+
+        helper = Agent("test", tools=[note])
+
+        async def publish() -> str:
+            return await look_up((await helper.run("Go")).output)
+
+        return [publish], None
+
+    await play(with_tools, build)
+    assert len(started) == starts
+
+
+async def test_a_retried_tool_gets_its_arguments_unchanged():
+    from pydantic_ai import Agent
+
+    from holdfast.agents.pydantic_ai import durable
+
+    lengths = SimpleQueue()
+
+    async def publish(pages: list[int]) -> None:
+        pages.append(0)
+        lengths.put(len(pages))
+        await look_up("Oslo")
+
+    async def run(*_):
+        await durable(Agent("test", name="clerk", tools=[publish]), tool_retry=RETRY).run("Go")
+
+    await play(run, lambda: (None, None))
+    assert lengths.get_nowait() == lengths.get_nowait()
 
 
 @pytest.mark.parametrize("rows", [1, 100_000], ids=["compared", "too large"])

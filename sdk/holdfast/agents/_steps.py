@@ -108,7 +108,7 @@ _RECORD: Any = _RecordSerde()
 def _as_bytes(run: Callable[..., Awaitable[bytes | Exception]]) -> Callable[..., Awaitable[bytes]]:
     """The handler gets only bytes, because the serde raises an exception instead of recording it.
 
-    A request to a model is retried in place. A step that runs the application's code is not: see `Loan.draft`."""
+    The step is retried in place, unless the application's code has changed something: see `watch_data`."""
     return cast("Callable[..., Awaitable[bytes]]", retried_in_place(run))
 
 

@@ -72,7 +72,7 @@ def bound_data(function: Any, others: Iterable[Any], lasting: LastingValues) -> 
             continue
         seen.add(id(value))
         if kind is FunctionType:
-            members = [each for each in named_members(value) if _may_be_data(class_of(each[1]), lasting.app)]
+            members = [each for each in named_members(value) if may_be_data(class_of(each[1]), lasting.app)]
             if members and not lasting.defines(value):
                 pending += members
         elif name:
@@ -83,7 +83,7 @@ def bound_data(function: Any, others: Iterable[Any], lasting: LastingValues) -> 
     return found
 
 
-def _may_be_data(kind: Any, app: str) -> bool:
+def may_be_data(kind: Any, app: str) -> bool:
     return kind not in SCALARS and nature_of_class(kind, app) not in ("constant", "handle")
 
 
@@ -105,7 +105,7 @@ class Contents:
         queue = deque[Any]([value])
         while queue:
             each = queue.popleft()
-            if not _may_be_data(class_of(each), app) or id(each) in seen or id(each) in lasting:
+            if not may_be_data(class_of(each), app) or id(each) in seen or id(each) in lasting:
                 continue
             seen.add(id(each))
             if self.members + MEMBERS_PER_OBJECT > members_max:

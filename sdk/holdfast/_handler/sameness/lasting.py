@@ -81,7 +81,9 @@ class LastingValues:
             return bound_members(value)
         if issubclass(kind, type):
             return [*cast("dict[str, Any]", vars(value)).values()] if package_of(value) == self.app else []
-        if issubclass(kind, (ModuleType, *_RUNNING_CODE)) or nature_of_class(kind, self.app) == "handle":
+        is_agent = str(kind.__module__).startswith("holdfast.agents.")  # A durable one leads to its tools.
+        is_handle = not is_agent and nature_of_class(kind, self.app) == "handle"
+        if is_handle or issubclass(kind, (ModuleType, *_RUNNING_CODE)):
             return []
         return gc.get_referents(value)
 

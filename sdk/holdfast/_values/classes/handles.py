@@ -34,7 +34,7 @@ _RETRIES_IN_PLACE = "_holdfast_retries_in_place"
 
 
 def retried_in_place(function: F) -> F:
-    """Declare that a step's function changes none of the data that it holds, unless it calls `retry_by_replay`."""
+    """Declare that a step's function changes none of the data that it holds, except what it passes to `watch_data`."""
     vars(function)[_RETRIES_IN_PLACE] = True
     return function
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from holdfast import InvalidValue
 from holdfast.agents._recording.values import CLASSES_MAX, declaring, decode, encode
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, record
 
@@ -91,6 +92,7 @@ async def validate_once(
 
     async def execute() -> bytes | Exception:
         async with loan.draft() as draft:
+            watch_code(*classes)
             return record(write, validate(draft.value), draft)
 
     def read() -> Any:

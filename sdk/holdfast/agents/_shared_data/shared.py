@@ -23,11 +23,11 @@ from typing import Any, Self, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from holdfast._values.classes.handles import is_python_class
-from holdfast.adapters import retry_by_replay
+from holdfast.adapters import retry_by_replay, watch_data
 from holdfast.agents._recording.values import warn_once
 from holdfast.agents._shared_data.activity import Threads, follow
 from holdfast.agents._shared_data.changes import Changes, apply_changes
-from holdfast.agents._shared_data.data import is_data, is_object, is_shared_client, parts_among
+from holdfast.agents._shared_data.data import is_data, is_object, is_shared_client, is_tuple, parts_among
 from holdfast.agents._shared_data.working_copy import WorkingCopy
 
 T = TypeVar("T")
@@ -60,6 +60,7 @@ class Shared:
         self._opaque = opaque
         self._copy: WorkingCopy | None = None  # None until a step runs, and if the object has no data
         self._is_spoiled = False  # an abandoned thread or task may still change the copy
+        self._uncopied: list[Any] | None = None  # what that copy shares with the object
         self._running: list[Draft] = []
         self._unapplied: set[Loan] = set()  # those whose record is on its way to the handler
         self._head_start: _HeadStart | None = None
@@ -89,6 +90,7 @@ class Shared:
         if self._copy is None or (is_idle and (self._is_spoiled or not self._copy.refresh(is_idle))):
             roots = _roots(self.value, self._opaque)
             self._copy, self._is_spoiled = WorkingCopy(self.value, roots, self._opaque) if roots else None, False
+            self._uncopied = None
         elif not is_idle:
             if self._running:
                 self._note(self._running)
@@ -102,6 +104,15 @@ class Shared:
             if len(self._running) > 1:
                 self._set_timer(self._head_start)
         return draft
+
+    def uncopied(self) -> list[Any]:
+        """Return the values in the object whose changes can't be undone. A large one is searched only once."""
+        if self._copy is None:
+            values = self.value if is_tuple(self.value) else [self.value]
+            return [each for each in values if not isinstance(each, self._opaque)]
+        if self._uncopied is None or self._copy.size <= WATCHED_PARTS_MAX:
+            self._uncopied = self._copy.uncopied()
+        return self._uncopied
 
     def _set_timer(self, head_start: _HeadStart) -> None:
         if head_start.timer is None:
@@ -124,13 +135,15 @@ class Shared:
         self._unwatched.add(draft)
         return False
 
-    def note_leftover(self, draft: Draft | None) -> None:
+    def note_leftover(self, draft: Draft | None) -> bool:
         """Call this around each turn of a task that a failed step has left: first with None, then with its draft.
 
-        Its changes then stay pending until the copy is replaced, so that no parallel step records them."""
+        Its changes then stay pending until the copy is replaced, so that no parallel step records them. Return whether
+        there may be any."""
         self._is_spoiled = True
-        if self._copy is not None and self._copy.size <= WATCHED_PARTS_MAX:
-            self._note(self._running if draft is None else [draft])
+        if self._copy is None or self._copy.size > WATCHED_PARTS_MAX:
+            return self._copy is not None
+        return self._note(self._running if draft is None else [draft]).has_edits_of(draft)
 
     def note(self, draft: Draft, is_certain: bool = False) -> WorkingCopy:
         """Look for changes on behalf of a running step. ``is_certain`` is whether no other step has had a turn."""
@@ -158,9 +171,9 @@ class Shared:
             self._unapplied.add(loan)
         return changes
 
-    def discard(self, draft: Draft, loan: Loan, is_cancelled: bool) -> None:
+    def discard(self, draft: Draft, loan: Loan, has_raised: bool) -> None:
         if draft in self._running:
-            self._is_spoiled |= is_cancelled
+            self._is_spoiled |= has_raised
             draft.has_failed = True
             if self.note(draft).discard(draft):
                 loan.warn_of_kept_change()
@@ -180,7 +193,7 @@ class Loan:
 
     def __init__(self, shared: Shared, name: str, step: str) -> None:
         self._shared = shared
-        self._name = name
+        self.name = name
         self._step = step
         self.is_open = True
         """Whether the handler still waits for the step."""
@@ -195,20 +208,18 @@ class Loan:
     def draft(self) -> _Drafting:
         """In the step: provide the object for one execution, and undo the changes that it does not commit.
 
-        That is not enough for a retry. The copy shares files and tables with the object, and the step's tools and hooks
-        may change their closures, or leave tasks behind. So only a replay gives a retry its data."""
-        retry_by_replay(self._name)
+        The copy shares files and tables with the object. If the step changes those, only a replay can retry it."""
         return _Drafting(self._shared, self)
 
     def warn_of_kept_change(self) -> None:
         warn_once(
-            f"{self._step} has not finished, but a change to `{self._name}` stays that it or a parallel step has made: "
+            f"{self._step} has not finished, but a change to `{self.name}` stays that it or a parallel step has made: "
             "write tools that change it as `async def`, or let them change it last"
         )
 
     def apply(self, changes: Changes) -> None:
         """Apply the step's record to the handler's object. Raises TerminalError."""
-        apply_changes(self._shared.value, changes, self._name, self._step)
+        apply_changes(self._shared.value, changes, self.name, self._step)
 
 
 class _Drafting:
@@ -220,10 +231,11 @@ class _Drafting:
 
     async def __aenter__(self) -> Draft:
         self._draft = await self._shared.begin(self._loan)
+        watch_data(self._loan.name, self._shared.value, compared=self._shared.uncopied(), copy=self._draft.value)
         return self._draft
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        self._shared.discard(self._draft, self._loan, isinstance(error, asyncio.CancelledError))
+        self._shared.discard(self._draft, self._loan, has_raised=error is not None)
 
 
 class Draft:
@@ -269,8 +281,8 @@ class Draft:
                 error = None
                 if is_watched and self.is_running:
                     shared.note(self, is_certain=True)
-                elif is_leftover:
-                    shared.note_leftover(self)
+                elif is_leftover and shared.note_leftover(self):
+                    retry_by_replay(self._loan.name)
             try:
                 yield awaited
             except BaseException as thrown:  # noqa: BLE001 - it is passed on

@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, chain, filterfalse
 from operator import is_
 from typing import Any
 
@@ -63,6 +63,8 @@ from holdfast.agents._shared_data.data import (
     parts_among,
     values_in,
 )
+
+_SCALARS = (str, bytes, int, float, type(None))
 
 
 @dataclass(eq=False, slots=True)
@@ -105,6 +107,20 @@ class WorkingCopy:
     def size(self) -> int:
         """The number of parts."""
         return len(self._twins.contents)
+
+    def uncopied(self) -> list[Any]:
+        """Return the values that it shares with the original, such as files and tables, without the opaque ones."""
+        parts = self._twins.contents | self._added.contents
+        found: list[Any] = []
+        level = [self.value, *chain.from_iterable(map(values_in, parts.values()))]
+        while kinds := {kind for kind in {*map(type, level)} if not issubclass(kind, (*_SCALARS, *self._opaque))}:
+            others = [each for each in level if type(each) in kinds and id(each) not in parts]
+            found += filterfalse(is_tuple, others)
+            level = [*chain.from_iterable(filter(is_tuple, others))]
+        return found
+
+    def has_edits_of(self, writer: object) -> bool:
+        return any(writer in edit.writers for edit in self._pending)
 
     def refresh(self, is_idle: bool) -> bool:
         """Take over what has changed in the handler's object. Parts that steps have changed follow only if

@@ -32,6 +32,7 @@ from holdfast import UsageError
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._recording.values import decode, encode
 from holdfast.agents._shared_data.data import copy_data
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._steps import record
 from holdfast.agents.langgraph._callbacks import CallGuard, callbacks_with
 from holdfast.agents.langgraph._checkpoints import MAY_BLOCK
@@ -162,6 +163,7 @@ class Entrypoint:
             raise UsageError(f"the task {name} {problem}")
 
         async def execute(given: tuple[Any, Any], _: RunnableConfig) -> Any:
+            watch_code(function)
             call = partial(guard_function(function), *given[0], **given[1])
             MAY_BLOCK.set(not iscoroutinefunction(function))
             result = call() if iscoroutinefunction(function) else await asyncio.to_thread(call)

@@ -14,7 +14,9 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any, cast
 
+from langchain_core.language_models import BaseLanguageModel
 from langchain_core.runnables import Runnable, RunnableConfig
+from langchain_core.tools import BaseTool
 from langgraph.constants import START
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
@@ -23,6 +25,7 @@ import holdfast.agents.langgraph._internals as private
 from holdfast import Context, DefinitionError
 from holdfast.adapters import began_on_earlier_sdk, current_context
 from holdfast.agents._recording.values import AGENT_RULES
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents.langgraph._caught import Catches
 from holdfast.agents.langgraph._checkpoints import MAY_BLOCK
 from holdfast.agents.langgraph._entrypoint import Entrypoint
@@ -138,6 +141,9 @@ def _step(
 ) -> Function:
     async def execute(value: Any, config: RunnableConfig) -> Any:
         MAY_BLOCK.set(private.runs_in_thread(runnable))
+        # The node that asks an agent's model knows the tools, but does not call them.
+        unused = (BaseTool, ToolNode) if private.is_function(runnable) else ()
+        watch_code(runnable, skip=(BaseLanguageModel, *unused))
         return await guard_runnable(runnable).ainvoke(value, config)
 
     return lambda value, config: run_of(config).node(

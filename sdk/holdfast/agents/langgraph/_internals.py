@@ -219,6 +219,11 @@ def asked_question() -> Any:
     return frame.f_locals.get("value")
 
 
+def is_function(runnable: object) -> bool:
+    """Return whether LangGraph has made a runnable from a function."""
+    return type(runnable) is RunnableCallable
+
+
 def with_functions(runnable: Runnable[Any, Any], wrap: Callable[[Any], Any]) -> Runnable[Any, Any]:
     """Return a copy of a tool, or of a runnable that was made from a function, with its functions wrapped.
 

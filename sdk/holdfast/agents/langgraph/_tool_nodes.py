@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Any
 
+from langchain_core.language_models import BaseLanguageModel
 from langchain_core.messages import ToolMessage
 from langchain_core.runnables import (
     Runnable,
@@ -34,12 +35,14 @@ from langchain_core.runnables import (
     RunnableWithFallbacks,
 )
 from langchain_core.runnables.retry import RunnableRetry
+from langchain_core.tools import BaseTool
 from langgraph.errors import GraphBubbleUp
 from langgraph.prebuilt import ToolNode
 
 import holdfast.agents.langgraph._internals as private
 from holdfast import Cancelled, UsageError
 from holdfast.adapters import is_in_step
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._turns.unanswered import lacks_results, note_result
 from holdfast.agents.langgraph._arguments import Arguments
 from holdfast.agents.langgraph._caught import Catches
@@ -140,6 +143,7 @@ class ToolSteps:
                 return bubble
 
         async def execute(state: Any, config: RunnableConfig) -> Any:
+            watch_code(node, node.tools_by_name.get(call["name"]), skip=(BaseLanguageModel, BaseTool))
             function = self._retried(RunnableLambda(attempt, name=self.name)).ainvoke if self.retries else attempt
             if isinstance(result := await function(state, config), GraphBubbleUp):
                 raise result

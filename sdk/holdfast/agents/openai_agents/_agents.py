@@ -22,6 +22,7 @@ from agents.sandbox import SandboxAgent
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import UsageError
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents.openai_agents._mcp import StepServer, note_tool
 from holdfast.agents.openai_agents._model import StepModel, StepProvider, settings_problem
 from holdfast.agents.openai_agents._run import AgentRun
@@ -121,6 +122,7 @@ class AgentCopies:
                 return self.agent(await handoff.on_invoke_handoff(wrapper, arguments))
 
             async def execute(own: RunContextWrapper[Any]) -> None:
+                watch_code(handoff, skip=(Agent,))
                 await handoff.on_invoke_handoff(own, arguments)
 
             await run.call(name, wrapper, execute, partial(run.steps.other, name, raises=[ModelBehaviorError]))

@@ -17,6 +17,7 @@ from mcp.types import Tool
 import holdfast.agents.openai_agents._internals as private
 from holdfast.agents._mcp.connection import Server
 from holdfast.agents._mcp.patches import READING_METHODS, patch_block, patch_requests
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents.openai_agents._run import AgentRun
 
 
@@ -105,6 +106,7 @@ class StepServer:
         server, known = self._server, self._listed
 
         async def execute(own: RunContextWrapper[Any]) -> Any:
+            watch_code(getattr(server, "tool_filter", None))
             async with self.claim.use(_describe(server), is_call=False) as client:
                 tools = await client.list_tools(own, agent)
             listed = [tool.model_dump(mode="json", by_alias=True, exclude_unset=True) for tool in tools]

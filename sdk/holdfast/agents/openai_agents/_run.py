@@ -26,6 +26,7 @@ from holdfast.agents._calls.failures import FailureLatch
 from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._recording.errors import as_terminal
 from holdfast.agents._recording.values import decode, encode
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, Call, record
 
@@ -97,6 +98,7 @@ class AgentRun:
 
 async def call_function(function: Callable[..., Any], *arguments: Any) -> Any:
     """In a step: call a user's function. A plain one runs in a thread, because it may block."""
+    watch_code(function)
     is_async = iscoroutinefunction(function)
     result = function(*arguments) if is_async else await asyncio.to_thread(function, *arguments)
     return await result if isawaitable(result) else result

@@ -13,6 +13,7 @@ import holdfast.agents.openai_agents._internals as private
 from holdfast import Cancelled, UsageError, last_progress, record_progress
 from holdfast.adapters import began_on_earlier_sdk, was_cancelled, without_handover
 from holdfast.agents._calls.failures import CLEANUP_RULES, ENDING_RULES
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents.openai_agents._run import DETAIL_RULES, AgentRun
 from holdfast_proto.journal.journal_commands import SAVE_STEP_NAME
 
@@ -101,6 +102,7 @@ class StepSession:
         )
 
     async def _call(self, name: str, wrapper: Wrapper, *args: Any, **kwargs: Any) -> Any:
+        watch_code(self._session)
         method = getattr(self._session, name)
         if "wrapper" in signature(method).parameters:
             kwargs["wrapper"] = wrapper

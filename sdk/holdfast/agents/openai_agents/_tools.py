@@ -16,8 +16,9 @@ from agents.tool_context import ToolContext
 
 import holdfast.agents.openai_agents._internals as private
 from holdfast import NotDurable, RetryableError, UsageError
-from holdfast.adapters import began_on_earlier_sdk, ignore_shield
+from holdfast.adapters import began_on_earlier_sdk, ignore_shield, watch_data
 from holdfast.agents._options import is_handler_code, tool_options
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._steps import call_identity
 from holdfast.agents._turns.unanswered import NO_RESULT, note_call
 from holdfast.agents.openai_agents._run import INPUT_CHECKS, IS_IN_TOOL, AgentRun, call_function
@@ -71,6 +72,7 @@ def step_guardrail(guardrail: Guardrail, run: AgentRun) -> Guardrail:
 
     async def check(wrapper: Any, agent: Any, value: Any) -> Any:
         async def execute(own: Any) -> Any:
+            watch_data("input" if isinstance(guardrail, agents.InputGuardrail) else "output", value)
             return await call_function(original.guardrail_function, own, original_of(agent), value)
 
         return await run.call(name, wrapper, execute, partial(run.steps.model, name))
@@ -147,6 +149,7 @@ async def _invoke_function(tool: FunctionTool, run: AgentRun, context: ToolConte
     supply_arguments = await validate_arguments(run, tool, context.tool_call_id, arguments)
 
     async def execute(own: ToolContext[Any]) -> Any:
+        watch_code(tool, skip=(agents.AgentBase,))
         own.agent, own.run_config = original_of(own.agent), original_of(own.run_config)
         return [await private.invoke_tool(tool, own, arguments, supply_arguments, is_raised), private.tool_notes(own)]
 

@@ -12,12 +12,16 @@ from functools import partial
 from typing import Any
 
 from pydantic_ai import RunContext
+from pydantic_ai.agent import AbstractAgent
 from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.messages import ToolCallPart
-from pydantic_ai.tools import ToolDefinition
+from pydantic_ai.models import Model
+from pydantic_ai.tools import Tool, ToolDefinition
+from pydantic_ai.toolsets import AbstractToolset
 
 from holdfast import NotDurable, RetryableError, UsageError
 from holdfast.agents._options import AgentOptions, tool_options
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents.pydantic_ai._failures import prepared_failure
 from holdfast.agents.pydantic_ai._internals import as_tool_result
 from holdfast.errors import FinalError
@@ -46,6 +50,7 @@ async def with_error_hooks(work: Awaitable[Any], call: ToolCall, ctx: RunContext
 
 
 async def _ask_hooks(hooks: AbstractCapability[Any], call: ToolCall, error: Exception, ctx: RunContext[Any]) -> Any:
+    watch_code(hooks, skip=(AbstractAgent, AbstractToolset, Model, Tool))
     answer = await hooks.on_tool_execute_error(
         ctx, call=call.part, tool_def=call.definition, args=call.arguments, error=error
     )

@@ -19,8 +19,9 @@ from types import FunctionType, MethodType, NoneType
 from typing import Any, cast, get_args, get_origin, get_type_hints
 
 from pydantic import PydanticUserError, TypeAdapter
-from pydantic_ai import RunContext, RunUsage, ToolReturn
+from pydantic_ai import RunContext, RunUsage, Tool, ToolReturn
 from pydantic_ai.agent import AbstractAgent
+from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BoundDurableOperation,
@@ -41,11 +42,12 @@ from pydantic_ai.models import Model
 from pydantic_ai.toolsets import AbstractToolset
 
 from holdfast import InvalidValue
-from holdfast.adapters import began_on_earlier_sdk, current_context
+from holdfast.adapters import began_on_earlier_sdk, current_context, watch_data
 from holdfast.agents._calls.validation import schema_of, validate_once
 from holdfast.agents._options import is_handler_code
 from holdfast.agents._recording.errors import as_terminal
 from holdfast.agents._recording.values import AGENT_RULES, CLASSES_MAX, declaring, decode, encode, warn_once
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._shared_data.shared import Draft, Loan, Shared
 from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, note_request, record, report_usage
 from holdfast.agents.pydantic_ai._answers import Request, as_whole, complete_answer, response_of, whole_answer
@@ -240,6 +242,9 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
         is_call = isinstance(operation.operation_id, ToolsetCallToolId)
         async with self._backend.toolsets.in_step(toolset_id, ctx, is_call=is_call), loan.draft() as deps:
             own = {"ctx" if is_tool else "run_context": replace(ctx, deps=deps.value, usage=usage)}
+            unused = (AbstractAgent, Model, Tool, *([AbstractCapability] if is_tool else ()))
+            watch_code(operation.handler, getattr(params, "tool", None), skip=unused)
+            watch_data("arguments", getattr(params, "tool_args", None))
             work = operation.handler(replace(params, **own))
             if is_call:
                 work = with_error_hooks(work, TOOL_CALL.get(), own["ctx"], self._backend.steps.options)

@@ -17,7 +17,9 @@ from pydantic_ai.durable_exec import JSON_CODEC
 from pydantic_ai.output import ToolOutput
 
 from holdfast import InvalidValue
+from holdfast.adapters import watch_data
 from holdfast.agents._recording.values import declaring, decode, encode
+from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._steps import record
 from holdfast.agents._turns.unanswered import note_call
 from holdfast.agents.pydantic_ai._failures import TOOL_ERRORS, prepared_failure
@@ -47,7 +49,7 @@ class StepOutput:
             option=option,
             ctx=ctx,
             output=given,
-            call=partial(self._original.call, arguments),
+            call=partial(self._watched, self._original.call, arguments),
         )
         if noted is not None:
             noted.finish()
@@ -60,8 +62,13 @@ class StepOutput:
             option=self.name,
             ctx=ctx,
             output=output,
-            call=partial(self._original.validate, output),
+            call=partial(self._watched, self._original.validate, output),
         )
+
+    async def _watched(self, call: Callable[..., Awaitable[Any]], given: Any, ctx: RunContext[Any]) -> Any:
+        watch_code(self._original.function)
+        watch_data("output", given)
+        return await call(given, ctx)
 
 
 def output_tool_names(output_type: Any) -> Iterator[str]:

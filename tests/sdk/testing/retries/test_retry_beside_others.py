@@ -111,6 +111,23 @@ def test_a_retry_does_not_skip_what_it_has_marked_beside_the_marks_of_others(hou
     assert house.run(body, seconds=200) == [(0, "a"), (100, "b")]
 
 
+@pytest.mark.parametrize(("seconds", "warnings"), [(50, 0), (200, 1)])
+def test_the_app_warns_once_of_retries_that_have_been_held_for_a_minute(house, caplog, seconds, warnings) -> None:
+    async def body(ctx: Context) -> None:
+        seen = set[str]()
+
+        async def fetch(page: str) -> None:
+            seen.add(page)
+            fail_once()
+
+        await asyncio.gather(ctx.run(fetch, "a"), ctx.run(fetch, "b"), ctx.run(asyncio.sleep, seconds))
+        await ctx.run(asyncio.sleep, 100)
+
+    house.run(body, seconds=400)
+    held = [each.getMessage() for each in caplog.records if "has waited a minute" in each.getMessage()]
+    assert ["step fetch" in each and "'seen'" in each for each in held] == [True] * warnings
+
+
 def test_parallel_steps_may_share_a_client_a_lock_and_a_logger(house) -> None:
     async def body(ctx: Context) -> None:
         client = httpx.AsyncClient(transport=httpx.MockTransport(lambda _: httpx.Response(200)), trust_env=False)

@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.sameness.reach import reached_from, variables_of
-from holdfast._handler.steps.attempt.retry_arguments import RetryArguments
+from holdfast._handler.steps.attempt.retry_arguments import RetryArguments, agent_data_of
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_proto.system.asyncio_internals import context_of
@@ -52,7 +52,7 @@ class LeftoverWork:
 
     def name_of_held(self, step: Step) -> str:
         """Return the name of the data that leftover work may change, or else "". The step's error must be freed."""
-        if (watched := step.watched) is None:
+        if (watched := agent_data_of(step) or step.watched) is None:
             return ""
         arguments = self._arguments
         abandoned, invocation_id, steps = self._executor.abandoned, step.invocation.id, (step.completion_id,)
@@ -63,9 +63,10 @@ class LeftoverWork:
             return self._name_among(step, [reached])
         if name := self._name_among(step, [reached, *self._reached_by_threads(watched.threads)]):
             return name
-        if (tasks or _has_foreign_threads()) and any(map(arguments.is_renewable, watched.with_new_referrers())):
-            return arguments.name_of_data(step)
-        return ""
+        if step.watched is None or not (tasks or _has_foreign_threads()):
+            return ""
+        is_held = any(map(arguments.is_renewable, step.watched.with_new_referrers()))
+        return arguments.name_of_data(step) if is_held else ""
 
     def _name_among(self, step: Step, reached: list[set[int]]) -> str:
         """Return the name of the step's first value that has a mutable part with one of these ids."""

@@ -9,7 +9,7 @@ A retry runs in place only if all that its step holds is provably unchanged::
     holds any other data                                waits for them, then a replay       a replay
 
 A replay must wait for the other steps, which may in turn wait for this one. So unchanged data does without it.
-An agent's tools, hooks and nodes can reach all that its run holds, which is never compared; see `retry_by_replay`.
+An agent's step says itself what it holds, with `adapters.watch_data`. If that is unchanged, it needs no replay.
 A file is never rewound in place: what was collected from it would stay, and another step may be reading it.
 
 Only a step beside which others run or can begin gets fingerprints. One that is all that its handler waits for pays
@@ -28,7 +28,7 @@ from types import CellType, FunctionType, MethodType
 from typing import Any
 from weakref import ref
 
-from holdfast._handler.sameness.contents import Contents, bound_data
+from holdfast._handler.sameness.contents import Contents, bound_data, may_be_data
 from holdfast._handler.sameness.fingerprint import (
     LARGE_MEMBERS_MAX,
     SMALL_MEMBERS_MAX,
@@ -43,8 +43,9 @@ from holdfast._handler.sameness.lasting import LastingValues
 from holdfast._handler.sameness.mutable_data import SCALARS, holds_mutable_data
 from holdfast._handler.sameness.snapshot import Snapshot
 from holdfast._handler.sameness.streams import Stream
+from holdfast._handler.steps.model.notes import StepNotes
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.model.watched import BoundValue, HandlerTurns, Use, Watched
+from holdfast._handler.steps.model.watched import AgentData, BoundValue, HandlerTurns, Use, Watched
 from holdfast._values.classes.handles import is_retried_in_place
 
 LARGE_VALUES_KEPT = 2
@@ -152,6 +153,33 @@ class RetryArguments:
             for snapshot in snapshots:
                 snapshot.count_references(references)
 
+    # ---------------------------------------------------------------- during an execution of an agent's step
+
+    def watch(
+        self,
+        notes: StepNotes,
+        name: str,
+        value: object,
+        *,
+        compared: Iterable[object] | None,
+        copy: object,
+        without: Iterable[object],
+    ) -> None:
+        """See `adapters.watch_data`."""
+        data = notes.agent_data = notes.agent_data or AgentData([], frozenset(threading.enumerate()))
+        named: list[tuple[str, object, object]]  # each with the value that the step uses, and with what is compared
+        if compared is not None:
+            parts = [each for each in compared if may_be_data(type(each), self._app)]
+            named = [(name, value if copy is None else copy, parts)]
+        elif type(value) is FunctionType:
+            bound, left_out = bound_data(value, (), self.lasting), {*map(id, without)}
+            named = [(variable, each, each) for variable, each in bound if id(each) not in left_out]
+        else:
+            named = [(name, value, value)]
+        for variable, used, read in named:
+            contents = Contents(read, self._app, self.lasting.near, SMALL_MEMBERS_MAX)
+            data.values.append((variable, value, BoundValue((used,), contents, contents.streams, uses={})))
+
     # ---------------------------------------------------------------- after an execution
 
     def note_success(self, step: Step, snapshot: Snapshot) -> None:
@@ -179,13 +207,20 @@ class RetryArguments:
         if step.policy.at_most_once:  # It is retried only if its function was not called.
             return ""
         if is_retried_in_place(step.function):
-            return "" if step.notes is None else step.notes.unwatched_data
+            return "" if step.notes is None else step.notes.unwatched_data or self._changed_agent_data(step.notes)
         if step.watched is None:
             return self._unread_data(step)
         for argument in step.watched.explicit:
             if may_have_changed(argument, self._app) and not self.lasting.includes(argument.value):
                 return name_of(argument, step.function)
         return next((name for name, value in step.watched.bound if not self._is_unchanged(value)), "")
+
+    def _changed_agent_data(self, notes: StepNotes) -> str:
+        """A replay would not renew what belongs to a lasting object, such as the tools of a module-level agent."""
+        for name, owner, value in () if notes.agent_data is None else notes.agent_data.values:
+            if not (self._is_unchanged(value) or self.lasting.may_hold(owner)):
+                return name
+        return ""
 
     def _is_unchanged(self, bound: BoundValue) -> bool:
         if self.lasting.includes(bound.value):
@@ -196,6 +231,8 @@ class RetryArguments:
 
     def named_data(self, step: Step) -> list[tuple[str, object]]:
         """Return the arguments and variables of a step that is watched."""
+        if (data := agent_data_of(step)) is not None:
+            return [(name, each.value) for name, _, each in data.values]
         assert step.watched is not None, "it has such data"
         explicit = [(name_of(each, step.function), each.value) for each in step.watched.explicit]
         return explicit + [(name, each.value) for name, each in step.watched.bound]
@@ -224,6 +261,10 @@ class RetryArguments:
             if holds_mutable_data(None, [value], self._app) and not self.lasting.includes(value):
                 return name
         return ""
+
+
+def agent_data_of(step: Step) -> AgentData | None:
+    return None if step.notes is None else step.notes.agent_data
 
 
 def _cells(function: Any, bound: list[tuple[str, BoundValue]]) -> Sequence[tuple[CellType, BoundValue]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from holdfast._handler.steps.model.watched import AgentData
 from holdfast_proto import protocol_pb2 as pb
 
 HANDOVER_POLL_SECONDS = 0.05
@@ -31,6 +32,7 @@ class StepNotes:
     weight: int | None = None  # the weight that it has actually used
     progress: bytes | None = None
     increments: tuple[bytes, ...] | None = None  # progress of which only the changed end is sent
+    agent_data: AgentData | None = None
     unwatched_data: str = ""  # the name that it has given to `adapters.retry_by_replay`
     is_cut_off: bool = False  # its request has ended without it, so its thread must stop
     resumes: bool = False  # it has asked for `last_progress`

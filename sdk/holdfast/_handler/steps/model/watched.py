@@ -152,3 +152,10 @@ class Watched(NamedTuple):
         uses = [use.reference for uses in (self.uses, *(each.uses for each in bound)) for use in uses.values()]
         values = [(each.reference, each.contents, each.streams) for each in bound]
         return self.explicit, uses, values, [cell for cell, _ in self.cells]
+
+
+class AgentData(NamedTuple):
+    """What one execution of an agent's step has passed to `adapters.watch_data`."""
+
+    values: list[tuple[str, object, BoundValue]]  # each with its name, and with the object that it belongs to
+    threads: frozenset[Thread]  # as in `Watched`

@@ -344,7 +344,7 @@ class Step(Protocol):
     * state in C that belongs to an object which is callable or hashed by its content;
     * what a task or a thread changes after those five minutes;
     * what leftover work changes after the retry is due, if it holds only a part of an argument, or data that a parallel
-      step holds too, and either runs in a thread that is older than the step or gets that data through a queue.
+      step holds too, and has got it through a queue, as the jobs of your own thread pool do.
     """
 
     @overload

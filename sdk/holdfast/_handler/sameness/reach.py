@@ -7,9 +7,7 @@ ends at `REACHED_MAX`, so a value that it does not find may still be within reac
 from __future__ import annotations
 
 import gc
-import sys
 from collections.abc import Iterable
-from threading import Thread
 from types import FrameType, FunctionType
 from typing import Any
 
@@ -32,15 +30,4 @@ def reached_from(roots: Iterable[object], lasting: LastingValues, *, opens_clien
             found[id(each)] = each
             if len(pending) < REACHED_MAX:
                 pending += (bound_members(each) if kind is FunctionType else gc.get_referents(each))[:REACHED_MAX]
-    return found
-
-
-def variables_of(thread: Thread) -> list[object]:
-    """Return the attributes of a thread, which include its arguments, and the variables of its running functions."""
-    found: list[object] = [*vars(thread).values()]
-    frame = sys._current_frames().get(thread.ident or 0)  # pyright: ignore[reportPrivateUsage]
-    while frame is not None:
-        if (variables := frame.f_locals) is not frame.f_globals:
-            found += variables.values()
-        frame = frame.f_back
     return found

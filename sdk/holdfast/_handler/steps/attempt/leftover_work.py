@@ -4,9 +4,10 @@ That a task or a thread exists says nothing, since pools and clients start their
 counts only in these cases:
 
 * the execution has awaited it, and it still runs;
-* it is a task of the execution, or a thread that is younger than the step, and its variables lead to the step's data;
+* it is a task of the execution, and its variables lead to the step's data;
+* it is a thread that is younger than the step, and its function, its arguments or its attributes lead there;
 * the data has gained a reference, as in `snapshot`, while such a task or any thread of the application exists. That
-  finds the jobs in a pool's queue, but only for the parts that no other step holds.
+  finds the jobs of a pool, but only for the parts that no other step holds.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from holdfast._handler.attempt.invocation import CURRENT
-from holdfast._handler.sameness.reach import reached_from, variables_of
+from holdfast._handler.sameness.reach import reached_from
 from holdfast._handler.steps.attempt.retry_arguments import RetryArguments, agent_data_of
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
@@ -85,7 +86,7 @@ class LeftoverWork:
         for thread in threading.enumerate():
             if thread not in older and not thread.name.startswith(_TRACKED_THREADS):
                 if thread not in self._reached:
-                    self._reached[thread] = self._ids_from(variables_of(thread))
+                    self._reached[thread] = self._ids_from([*vars(thread).values()])
                 yield self._reached[thread]
 
     def _tasks_of(self, step: Step) -> list[asyncio.Task[Any]] | None:

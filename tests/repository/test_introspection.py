@@ -34,8 +34,6 @@ ALLOWED = {
     "holdfast._handler.runners.control_flow": {"bytecode"},
     # Python has no other way to let an error pass a loop's clause and enter a refund's, which names the same class.
     "holdfast._handler.runners.cleanup_only": {"tracing"},
-    # This holds a retry only if it finds the step's data in the frames of a thread.
-    "holdfast._handler.sameness.reach": {"frames"},
     # This only lets the process exit beside a hung call in an executor of the application.
     "holdfast_proto.system.pool_threads": {"frames", "tracing"},
     # An inline limit is defined by its place in the code, which nothing else records. It never refuses a step.

@@ -114,11 +114,12 @@ def _is_interrupted(program: Program, stage: Stage) -> bool:
 
 
 def _interrupted(program: Program, ledger: Ledger) -> Faults:
-    """Outside a saga, a given-up coroutine has ended before a later step begins."""
+    """Outside a saga, a given-up coroutine has ended before a later step begins. A timeout shortens that wait."""
     for number, stage in enumerate(program.stages):
         if not _is_interrupted(program, stage):
             continue
-        later = {step.name for each in program.stages[number + 1 :] for step in each.steps}
+        stages = itertools.takewhile(lambda each: each.kind != "wait_for", program.stages[number + 1 :])
+        later = {step.name for each in stages for step in each.steps}
         step, running = stage.steps[0], 0
         for entry in ledger.entries:
             if entry.step == step.name:

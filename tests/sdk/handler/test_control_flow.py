@@ -6,7 +6,15 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast._handler.runners.control_flow import catching_lines, cleans_up, handler_lines, raising_lines
+from holdfast._handler.runners.control_flow import (
+    Sequel,
+    catching_lines,
+    clause_entries,
+    cleans_up,
+    handler_lines,
+    raising_lines,
+    sequel_of_clause,
+)
 
 CLAUSES = [
     ["try:", "finally:"],
@@ -171,3 +179,24 @@ def test_only_the_first_clause_that_would_catch_a_cancellation_is_found(keyword)
         source = "\n".join([*lines, " await work()"])
         calls = {number for number, line in enumerate(source.splitlines(), 1) if line.endswith(")")}
         assert catching_lines(compile(source, "<program>", "exec").co_consts[0]) & calls == expected, source
+
+
+@pytest.mark.parametrize("block", ["if flag():", "async with manager():", "for item in items():"])
+@pytest.mark.parametrize(
+    ("caught", "clause", "after", "sequel"),
+    [
+        ("TerminalError", "raise", "await work()", Sequel.RAISES),
+        ("Exception", "return work()", "await work()", Sequel.RETURNS),
+        ("TerminalError", "pass", "log(work())", Sequel.RETURNS),
+        ("TerminalError", "pass", "await work()", Sequel.GOES_ON),
+        ("TerminalError", "pass", "work().result()", Sequel.GOES_ON),
+        ("(TerminalError, Cancelled)", "raise", "pass", None),
+        ("KeyError", "raise", "pass", None),
+    ],
+)
+def test_what_follows_a_clause(block, caught, clause, after, sequel):
+    lines = ["async def handler():", f" {block}", "  try:", "   work()", f"  except {caught}:", "   await undo()"]
+    code = compile("\n".join([*lines, f"   {clause}", f" {after}"]), "<program>", "exec").co_consts[0]
+    offset = next(start for start, _, line in code.co_lines() if line == 4)
+    is_repeated = block.startswith("for") and clause == "pass"
+    assert sequel_of_clause(code, clause_entries(code, offset)[0]) is (Sequel.GOES_ON if is_repeated else sequel)

@@ -31,6 +31,13 @@ from holdfast.errors import Cancelled, FinalError, TerminalError
 
 logger = SdkLogger()
 
+_REFUSED = (
+    "%s is cancelled and can only clean up, so its operation in %s is refused: put cleanup inside except or finally"
+)
+_INTERRUPTED = (
+    "%s is cancelled while it handles an error, in %s, and skips the rest of that clause: if that is a refund, do it "
+    "by hand, and let the clause end with raise"
+)
 _TOOL_IDS = (4, 3)
 """Those that `sys.monitoring` does not reserve."""
 
@@ -67,6 +74,7 @@ class CleanupOnly:
         self._refused: set[int] = set()  # the tasks whose latest refusal has entered none as an Exception
         self._passed_on: dict[_Handler, int] = {}  # the number of the first refusal that each has raised again
         self._refusals = 0
+        self._warnings: set[str] = set()
         self._is_monitored = _monitor_handlers()
 
     def is_cleanup(self, frames: Sequence[FrameType]) -> bool:
@@ -86,8 +94,7 @@ class CleanupOnly:
     def refuse(self, task: int, error: Cancelled, frames: Sequence[FrameType]) -> BaseException:
         """Return what to raise in a task that has got the cancellation before."""
         self._journal.cancellation.note_refused_work()
-        if not self._refusals:
-            self._warn()
+        self._warn(_REFUSED, caller())
         self._refusals += 1
         if task in self._refused:
             ignored = CancellationIgnored(error.message)
@@ -110,6 +117,7 @@ class CleanupOnly:
         if not isinstance(error, _Refusal):
             self._entered.add(handler)
             self._note_handlers_around(handler)
+            self._note_interrupted_clause(code)
             return
         is_due = handler in self._around or (sequel is Sequel.RETURNS and task is not None)
         if is_first := is_due and handler not in self._entered:
@@ -126,16 +134,19 @@ class CleanupOnly:
             if OWNERS[each.co_filename] is not None:
                 self._around.update((task, each, at) for at in clause_entries(each, offset))
 
-    def _warn(self) -> None:
+    def _note_interrupted_clause(self, code: CodeType) -> None:
+        """Nothing tells a refund from a fallback there, so the user is told what did not run."""
+        handled = sys.exception()
+        trace = handled.__traceback__ if isinstance(handled, TerminalError) else None
+        is_own = trace is not None and trace.tb_frame.f_code is code and OWNERS[code.co_filename] is not None
+        if is_own and not isinstance(handled, Cancelled):
+            self._warn(_INTERRUPTED, caller())
+
+    def _warn(self, message: str, place: str) -> None:
         invocation = self._invocation
-        if not invocation.replaying:
-            logger.warning(
-                "%s is cancelled and can only clean up, so its operation in %s is refused: "
-                "put cleanup inside except or finally",
-                invocation.path,
-                caller(),
-                extra={"holdfast": (invocation, True)},
-            )
+        if not (message in self._warnings or invocation.replaying):
+            logger.warning(message, invocation.path, place, extra={"holdfast": (invocation, True)})
+        self._warnings.add(message)
 
 
 def _sequel(code: CodeType, entry: int) -> Sequel | None:

@@ -1,6 +1,7 @@
 """A timeout or ``cancel()`` stops a step or a call, and later steps don't overtake those that the handler has left."""
 
 import asyncio
+import sys
 import threading
 from contextlib import suppress
 
@@ -240,7 +241,7 @@ async def test_an_at_most_once_step_that_waits_for_its_permit_is_simply_cancelle
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
-async def test_a_cancellation_lets_only_the_running_step_of_a_clause_finish(goes_on):
+async def test_a_cancellation_lets_only_the_running_step_of_a_clause_finish(goes_on, caplog):
     async def code(ctx: Context) -> str:
         try:
             raise TerminalError("sold out")
@@ -251,6 +252,8 @@ async def test_a_cancellation_lets_only_the_running_step_of_a_clause_finish(goes
             return "replaced"
 
     assert await cancelled_during_the_booking(code) == ({} if goes_on else "replaced")
+    is_reported = any("skips the rest of that clause" in text and __file__ in text for text in caplog.messages)
+    assert is_reported == (goes_on and sys.version_info >= (3, 12))
     assert hotel.ledger == ["booked"]
 
 

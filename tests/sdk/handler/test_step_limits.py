@@ -191,7 +191,7 @@ def test_step_abandoned_while_waiting_for_a_permit_releases_it() -> None:
 
     def step(number: int, **more: Any) -> Step:
         future = Mock(done=lambda: is_abandoned, is_stopping=False)
-        return Step(number, Mock(), print, (), {}, copy_context(), future, Mock(), **more)
+        return Step(number, Mock(), print, (), {}, copy_context(), future, Mock(notes=None), **more)
 
     def acquisitions() -> list[bool]:
         sent = [frame for call in owner.out.send_frames.call_args_list for frame in call.args[0]]

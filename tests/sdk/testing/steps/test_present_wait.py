@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import anyio
 import anyio.to_thread
 import pytest
+from asgiref.sync import sync_to_async
 
 from holdfast import Cancelled, Context, Interceptor, Service, step_attempt, step_cancelled
 from holdfast._handler.steps.process import present_wait, retry_rules
@@ -95,7 +96,7 @@ async def in_anyio() -> str:
 
 
 async def in_asgiref() -> str:
-    return await pytest.importorskip("asgiref.sync").sync_to_async(charge)()
+    return await sync_to_async(charge)()
 
 
 async def calls_back() -> str:

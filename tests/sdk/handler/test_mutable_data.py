@@ -169,8 +169,13 @@ def test_an_attempt_reads_a_limited_amount_of_large_arguments_and_none_that_outl
     assert are_read == [False, True, True, False, True]
 
 
+@cache
+def load_once() -> None:
+    pass
+
+
 def test_constants_and_handles_are_no_data() -> None:
-    constants = ["a", Decimal(1), datetime.now(UTC), Path(), frozenset({1}), Ticket, print, load, cache(load)]
+    constants = ["a", Decimal(1), datetime.now(UTC), Path(), frozenset({1}), Ticket, print, load, load_once]
     handles = [mock.MagicMock(), mock.AsyncMock(), threading.Lock(), asyncio.Event(), queue.Queue(), logging.root]
     with httpx.Client() as client, socket.socket() as connection:
         for value in (*constants, *handles, client, client.get, connection):

@@ -240,7 +240,7 @@ class AwaitedCalls:
     def stop(self, task: asyncio.Task[Any], coroutine: object, interrupt: Callable[[], None]) -> None:
         """Ask the threads to stop, and call ``interrupt`` when the step's present wait is over."""
         # Unlike `_Call.cancel`, this abandons no running call.
-        if [each for each in self.open if Future.cancel(each.call)]:  # The step can't finish without more work.
+        if [each for each in self.open if Future[Any].cancel(each.call)]:  # The step can't finish without more work.
             interrupt()
             return
         for each in self.open:

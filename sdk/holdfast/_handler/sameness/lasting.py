@@ -15,7 +15,8 @@ from holdfast._handler.sameness.walk import bindings_of
 from holdfast._values.classes.handles import package_of
 
 SEARCHED_MAX = 100_000
-"""Most values that `LastingValues.may_hold` visits, in about 50 ms. An attempt searches once, before a retry waits."""
+"""Most values that `LastingValues.may_hold` visits in each of two passes, in about 50 ms. An attempt searches once,
+before a retry waits."""
 _RUNNING_CODE = (FrameType, CoroutineType, GeneratorType, AsyncGeneratorType)
 
 
@@ -65,13 +66,15 @@ class LastingValues:
 
     @cached_property
     def _reachable(self) -> dict[int, object]:
+        """The other modules of a large application must not use up the search for what is `near`."""
         found: dict[int, object] = {}
-        pending = [*self.known.values()]
-        for each in pending:  # It grows meanwhile.
-            if type(each) not in SCALARS and id(each) not in found:
-                found[id(each)] = each
-                if len(pending) < SEARCHED_MAX:
-                    pending += self._referents(each)[:SEARCHED_MAX]
+        for roots in (self.near, self.known):
+            pending = [*roots.values()]
+            for each in pending:  # It grows meanwhile.
+                if type(each) not in SCALARS and id(each) not in found:
+                    found[id(each)] = each
+                    if len(pending) < SEARCHED_MAX:
+                        pending += self._referents(each)[:SEARCHED_MAX]
         return found
 
     def _referents(self, value: Any) -> list[Any]:

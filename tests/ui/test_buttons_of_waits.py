@@ -328,7 +328,13 @@ def show(page: Any, run: Run) -> None:
     """Go to an invocation's page without loading the UI again, which would take most of the test's time."""
     close = "() => (document.querySelector('dialog')?.close(), !document.querySelector('dialog'))"
     eventually(lambda: page.evaluate(close), "the dialog has closed, which it refuses until its request has ended")
-    page.evaluate("async path => (await import('/ui/app.js')).go(path)", f"invocations/{run.id}")
+    # The present page may be that of the same invocation, and must not be taken for the new one.
+    go = """async path => {
+        const { go } = await import('/ui/app.js');
+        document.querySelector('.page').removeAttribute('data-key');
+        go(path);
+    }"""
+    page.evaluate(go, f"invocations/{run.id}")
     page.locator(f".page[data-key$='{run.id}'] h1").wait_for()
 
 

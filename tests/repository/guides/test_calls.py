@@ -37,7 +37,7 @@ def test_a_delayed_call_can_be_cancelled() -> None:
         assert client.status(reminder).completed
 
 
-def test_a_timeout_ends_only_the_wait() -> None:
+def test_a_timeout_cancels_the_call() -> None:
     page = load(PAGE)
 
     @page.orders.handler
@@ -46,13 +46,13 @@ def test_a_timeout_ends_only_the_wait() -> None:
             async with asyncio.timeout(3600):
                 await ctx.call(page.remind, "Ada")
         except TimeoutError:
-            return "still running"
+            return "timed out"
         return "done"
 
     with SyncEngine([page.orders]) as client:
-        assert client.call(wait_an_hour) == "still running"
+        assert client.call(wait_an_hour) == "timed out"
         client.advance("3d")
-        assert [each.status for each in client.invocations(handler=page.remind)] == ["succeeded"]
+        assert len(list(client.invocations(handler=page.remind, status="cancelled"))) == 1
 
 
 def test_a_handler_is_called_by_name() -> None:

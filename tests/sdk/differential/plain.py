@@ -79,6 +79,7 @@ class CleanupRule:
         self._trace = trace
         self.main: Task
         self.shielded: list[asyncio.Future[Any]] = []
+        self.left_by_gathers: set[str] = set()
         self.is_cancelled = self.has_refused = False
         self._is_cancelling = False
 
@@ -164,6 +165,7 @@ class OpenWork:
     task: Task
     is_cleanup: bool
     future: asyncio.Future[Any] | None = None
+    name: str = ""
 
 
 class PlainWorld:
@@ -205,14 +207,16 @@ class PlainWorld:
 
     async def step(self, name: str, fails: bool) -> str:
         self._rule.check_work()
+        self._note_wait_for_siblings()
         return begin_step(self._trace, name, fails)
 
     def work(self, name: str, seconds: int) -> Awaitable[str]:
         self._rule.check_work()
         is_cleanup = IN_CLEANUP.get()
+        self._note_wait_for_siblings()
 
         async def run() -> str:
-            opened = OpenWork(current_task(), is_cleanup)
+            opened = OpenWork(current_task(), is_cleanup, name=name)
             if not opened.task.is_callee:
                 self._open.add(opened)
             try:
@@ -221,6 +225,10 @@ class PlainWorld:
                 self._open.discard(opened)
 
         return run()
+
+    def _note_wait_for_siblings(self) -> None:
+        if IN_CLEANUP.get() and any(each.name in self._rule.left_by_gathers for each in self._open):
+            self._trace.obstacles.add(Obstacle.FAILED_GATHER)
 
     def until(self, events: Sequence[str]) -> Awaitable[None]:
         return self._trace.wait_for(events)
@@ -272,6 +280,13 @@ class PlainInterpreter(QuickCallees):
     async def step(self, name: str, seconds: int) -> Any:
         self._rule.check_work()  # It begins with `asyncio.sleep`.
         return await super().step(name, seconds)
+
+    async def gather(self, name: str, seconds: int, *parts: Program) -> list[Any]:
+        try:
+            return await super().gather(name, seconds, *parts)
+        except Exception:
+            self._rule.left_by_gathers.update(part[1] for part in parts if part[0] == "busy")
+            raise
 
     async def shield(self, name: str, seconds: int, part: Program) -> Any:
         self._rule.shielded.append(inner := self._start(part))

@@ -41,6 +41,7 @@ class Obstacle(Enum):
     TAKEN_FOR_TIMEOUT = "asyncio loses the cancellation in a timeout that has expired and was survived"
     BACKGROUND_WORK = "the cancellation also stops the steps and calls that asyncio would not pass it on to"
     BACKGROUND_TASK = "a task that the cancellation has not reached begins work during the cleanup"
+    FAILED_GATHER = "the steps of cleanup wait for those that were passed to a failed gather"
     CLEANUP_UNDER_WAY = "the cancellation spares the steps and calls that cleanup has begun"
     IGNORED = "a task that goes on after a refusal gets an error that `except Cancelled` does not catch"
 

@@ -14,10 +14,9 @@ from pathlib import Path
 from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.steps.ledger import Entry, Ledger
 from tests.system.steps.programs import DEFAULTS, NEXT, PASSED, TIMEOUT_SECONDS, Program, Stage, Step
-from tests.system.steps.running import run_programs
+from tests.system.steps.running import CANCELLED_WAIT_SECONDS, run_programs
 
 RETRY_WAIT_SECONDS = 60.0
-CANCELLED_WAIT_SECONDS = 30.0
 EARLY_SECONDS = 2.0
 """How much shorter one of those waits may look, since the ledger and the product read different clocks."""
 LATE_SECONDS = 20.0

@@ -9,7 +9,8 @@ import asyncio
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,10 @@ TROUBLE_SECONDS = 75.0
 """A trouble counts as a program's outcome only after this much silence, since some retries go on after 60 s."""
 STUCK_AFTER_SECONDS = 10
 """A standstill begins after the wait of 60 s. The default of 30 s and two polls of 5 s would leave no margin."""
+CANCELLED_WAIT_SECONDS = 30.0
+"""How long 0.10.0 waits for a cancelled step. The five minutes of later releases are cut to that."""
+PERMIT_SECONDS = 10.0
+"""Likewise, how long a coroutine that has outlasted its run keeps its permit."""
 THREADS_PER_PROGRAM = 8
 CONFLICT = 409
 
@@ -159,6 +164,9 @@ async def _call_engines(directory: Path, programs: Sequence[Program]) -> None:
 
 def main(directory: Path, node: str | None = None) -> None:
     programs = msgspec.json.decode((directory / "programs.json").read_bytes(), type=list[Program])
+    with suppress(ModuleNotFoundError):  # 0.10.0 has no such module.
+        import_module("holdfast._handler.steps.process.executor").StepExecutor.stop_seconds = CANCELLED_WAIT_SECONDS
+        import_module("holdfast._handler.steps.process.abandoned_threads").THREAD_WAIT_SECONDS_MAX = PERMIT_SECONDS
     if node is None:
         asyncio.run(_call_engines(directory, programs))
     else:

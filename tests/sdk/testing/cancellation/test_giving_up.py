@@ -12,9 +12,8 @@ from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
 from holdfast._handler.steps.attempt.left_steps import LeftSteps
-from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.adapters import FrameworkRun
-from holdfast.testing import Engine
+from holdfast.testing import Engine, _driver
 from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import until
 
@@ -39,6 +38,7 @@ def _new_hotel(monkeypatch):
         method(*args)
 
     hotel.__init__()
+    monkeypatch.setattr(_driver, "CLEANUP_SECONDS_MAX", 600)  # The engine's short limit would end each wait.
     monkeypatch.setattr(LeftSteps, "_limit_wait", noting)
     yield
     hotel.answers.set()
@@ -237,6 +237,7 @@ async def test_an_at_most_once_step_that_waits_for_its_permit_is_simply_cancelle
         run = await engine.send(handler, False)
         await engine.advance(600)
         await run.cancel()
+        await engine.crash("node")  # The next attempt replays the step, and finds the cancellation.
         assert await run.result() == "cancelled"
 
 
@@ -309,7 +310,7 @@ async def test_a_plain_handler_interrupts_a_step_by_cancelling_its_future(is_ear
 
 
 async def test_the_wait_for_a_coroutine_that_ignores_its_interruption_is_limited(monkeypatch):
-    monkeypatch.setattr(StepExecutor, "stop_seconds", 0.05)
+    monkeypatch.setattr(_driver, "CLEANUP_SECONDS_MAX", 0.05)
 
     async def stubborn() -> None:
         with suppress(asyncio.CancelledError):
@@ -394,9 +395,13 @@ async def test_cleanup_follows_the_sibling_of_a_failed_step(fail, step, first, i
 
 
 async def test_cleanup_begins_before_a_timeout_could_give_it_up():
+    async def endless() -> None:
+        hotel.is_asked.set()
+        await asyncio.Event().wait()
+
     async def code(ctx: Context) -> None:
         try:
-            await failed_gather(ctx, book)
+            await failed_gather(ctx, endless)
         finally:
             await asyncio.wait_for(ctx.run(note, "released"), 0.1)
 

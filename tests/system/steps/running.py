@@ -33,7 +33,7 @@ STUCK_AFTER_SECONDS = 10
 CANCELLED_WAIT_SECONDS = 30.0
 """How long 0.10.0 waits for a cancelled step. The five minutes of later releases are cut to that."""
 PERMIT_SECONDS = 10.0
-"""Likewise, how long a coroutine that has outlasted its run keeps its permit."""
+"""How long a cancelled coroutine keeps its permit after its run has ended, instead of the product's five minutes."""
 THREADS_PER_PROGRAM = 8
 CONFLICT = 409
 

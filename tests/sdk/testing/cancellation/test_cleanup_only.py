@@ -11,6 +11,7 @@ from holdfast import Cancelled, Context, Event, Interceptor, Service, TerminalEr
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import CLEANUP_RULES, rules_field
 from holdfast._handler.runners import cancelled_tasks
+from holdfast.adapters import before_handler_ends
 from holdfast.testing import Engine
 
 IS_MONITORED = sys.version_info >= (3, 12)
@@ -355,6 +356,14 @@ async def test_tasks_that_the_cancellation_has_missed_stop_unless_cleanup_waits_
         await wait(ctx, [asyncio.create_task(mail(ctx, turn, number)) for number in range(10)])
 
     assert await play(code) == ["mail 0", "mail 1", CANCELLED]
+
+
+async def test_the_cleanup_of_an_adapter_runs_after_a_cancelled_handler(play):
+    async def code(ctx: Context) -> None:
+        before_handler_ends(lambda: send_mail(ctx))
+        await ctx.sleep(100)
+
+    assert await play(code) == ["mail", CANCELLED]
 
 
 async def test_a_task_that_is_refused_during_the_cleanup_leaves_the_result_alone(play):

@@ -334,6 +334,30 @@ async def test_the_wait_for_a_coroutine_that_ignores_its_interruption_is_limited
     assert (hotel.ledger[-2:], hotel.has_follower) == (["fallback", "next"], False)
 
 
+async def test_cleanup_does_not_wait_again_for_a_coroutine_that_has_outlasted_a_cancellation(monkeypatch):
+    monkeypatch.setattr(_driver, "CLEANUP_SECONDS_MAX", 0.05)
+
+    async def stubborn() -> None:
+        with suppress(asyncio.CancelledError):
+            await book()
+        await until(hotel.answers.is_set)
+
+    async def code(ctx: Context) -> None:
+        try:
+            await ctx.run(stubborn)
+        finally:
+            await ctx.run(note, "released")
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(hotel.is_asked.is_set)
+        await run.cancel()
+        await until(lambda: "released" in hotel.ledger)
+        hotel.answers.set()
+    assert not hotel.has_follower
+
+
 # ---------------------------------------------------------------- the cleanup after a failure
 
 

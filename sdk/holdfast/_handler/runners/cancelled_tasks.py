@@ -45,7 +45,7 @@ class CancelledTasks:
 
     def _note_task(self, task: DurableTask[Any], creator: DurableTask[Any]) -> None:
         self._tasks[task.serial] = task
-        if creator.done() or _works_for_cleanup(creator) or self._rule.is_cleanup(running_frames(_RUN_TASKS)):
+        if _works_for_cleanup(creator) or self._rule.is_cleanup(running_frames(_RUN_TASKS)):
             task.follows_cancellation = True
         elif creator is asyncio.current_task(self._loop) and self._is_stopped(creator):
             task.note_cancellation()

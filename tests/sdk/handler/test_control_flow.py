@@ -157,25 +157,29 @@ def test_a_clause_that_can_only_raise_is_found(loop, clause, ending, is_raising)
 
 
 HEADERS = {
-    "KeyError": False,
-    "(OSError, kinds.Declined) as error": False,
-    "holdfast.Cancelled": True,
-    "(KeyError, TerminalError)": True,
-    "Exception as error": True,
+    "KeyError": set(),
+    "(OSError, kinds.Declined) as error": set(),
+    "holdfast.Cancelled": {"cancelled"},
+    "(KeyError, TerminalError)": {"cancelled"},
+    "OutcomeUnknown": {"unknown"},
+    "Exception as error": {"cancelled", "unknown"},
 }
+"""The errors that each catches."""
 
 
 @pytest.mark.parametrize("keyword", ["except", "except*"])
-def test_only_the_first_clause_that_would_catch_a_cancellation_is_found(keyword):
+def test_only_the_first_clause_that_would_catch_a_cancellation_or_an_unknown_outcome_is_found(keyword):
     dice = random.Random(0)
     for _ in range(60):
         headers = [f" {each}" for each in dice.sample([*HEADERS], dice.randint(1, 3))]
         headers += [""] * (keyword == "except" and dice.random() < 0.3)
-        lines, expected, is_caught = ["async def handler():", " try:", "  await work()"], set(), False
+        lines, expected = ["async def handler():", " try:", "  await work()"], set()
+        uncaught = {"cancelled", "unknown"}
         for header in headers:
             lines += [f" {keyword}{header}:", "  try:", "   await work()", "  except OSError:", "   log(Exception)"]
-            if HEADERS.get(header.strip(), True) and not is_caught:
-                expected, is_caught = {len(lines) - 2, len(lines)}, True
+            if caught := uncaught & HEADERS.get(header.strip(), uncaught):
+                expected |= {len(lines) - 2, len(lines)}
+                uncaught -= caught
         source = "\n".join([*lines, " await work()"])
         calls = {number for number, line in enumerate(source.splitlines(), 1) if line.endswith(")")}
         assert catching_lines(compile(source, "<program>", "exec").co_consts[0]) & calls == expected, source

@@ -23,14 +23,14 @@ class MistakeFound(AttemptStopped):
 def stop_for_mistake(journal: Journal, problem: str) -> None:
     """Raise MistakeFound. Return if the journal has earlier rules or goes on past this point, or outside the handler.
 
-    A handler that stops here can never receive a queued cancellation. It then gets the UsageError itself, which undoes
-    its sagas and ends it as cancelled, like any other error. A marker repeats that on replay.
+    A handler that stops here can never receive a queued cancellation. That is then raised here, from the
+    UsageError, so that its sagas are undone and its refunds run. A marker repeats that on replay.
     """
     if journal.rules < MISTAKE_RULES or journal.owner != get_ident():
         return
     marker = f"(mistake {journal.delivered})"
     is_new = not journal.commands_left
     if journal.markers.is_recorded(marker) or (is_new and journal.cancellation.is_pending and journal.patched(marker)):
-        raise UsageError(problem)
+        raise journal.cancellation.error() from UsageError(problem)
     if is_new:
         raise journal.stop_with(MistakeFound(problem))

@@ -64,6 +64,8 @@ class CancelledTasks:
         creators = (waiting_frames(each.get_coro()) for each in self._creators(task))
         if task.serial and not any(is_handling([*frames]) for frames in creators):  # They may never see the error.
             self._journal.cancellation.note_refused_work()
+        elif task.serial:
+            self._rule.note_stopped_task()
         task.note_cancellation()
         raise self._cancellation.error()
 

@@ -24,7 +24,13 @@ from holdfast._handler.attempt.invocation import Invocation, current
 from holdfast._handler.diagnostics.location import OWNERS, caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.cleanup_code import is_handling, running_frames
-from holdfast._handler.runners.control_flow import Sequel, clause_entries, sequel_of_clause
+from holdfast._handler.runners.control_flow import (
+    Sequel,
+    catching_lines,
+    clause_entries,
+    raising_lines,
+    sequel_of_clause,
+)
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast.errors import Cancelled, FinalError, TerminalError
@@ -37,6 +43,9 @@ _REFUSED = (
 _INTERRUPTED = (
     "%s is cancelled while it handles an error, in %s, and skips the rest of that clause: if that is a refund, do it "
     "by hand, and let the clause end with raise"
+)
+_TASK_STOPPED = (
+    "%s is cancelled, so a background task is stopped in %s: if the cleanup needs it, put the task under asyncio.shield"
 )
 _TOOL_IDS = (4, 3)
 """Those that `sys.monitoring` does not reserve."""
@@ -138,9 +147,14 @@ class CleanupOnly:
         """Nothing tells a refund from a fallback there, so the user is told what did not run."""
         handled = sys.exception()
         trace = handled.__traceback__ if isinstance(handled, TerminalError) else None
-        is_own = trace is not None and trace.tb_frame.f_code is code and OWNERS[code.co_filename] is not None
-        if is_own and not isinstance(handled, Cancelled):
+        if trace is None or isinstance(handled, Cancelled) or OWNERS[code.co_filename] is None:
+            return
+        if trace.tb_frame.f_code is code and trace.tb_frame.f_lineno in catching_lines(code) - raising_lines(code):
             self._warn(_INTERRUPTED, caller())
+
+    def note_stopped_task(self) -> None:
+        """Report the first refusal of a background task, since cleanup that awaits the task later ends there."""
+        self._warn(_TASK_STOPPED, caller())
 
     def _warn(self, message: str, place: str) -> None:
         invocation = self._invocation

@@ -22,6 +22,7 @@ _CANCELLATIONS = ("CancelledError", "BaseException")
 _CATCHING_ANY = (*_CANCELLATIONS, "Cancelled")
 _CATCHING = (*_CATCHING_ANY, "TerminalError", "Exception")
 """The classes of the error that a handler's cancellation raises. A refusal may have only the former ones."""
+_CATCHING_UNKNOWN = ("OutcomeUnknown", "Exception", "BaseException")
 
 
 class _Handlers:
@@ -91,9 +92,11 @@ def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
 
 @lru_cache(maxsize=1_024)
 def catching_lines(code: CodeType) -> frozenset[int]:
-    """Return the lines of the ``except`` clauses that a cancellation would enter."""
-    found = _Handlers(code)
-    return frozenset(line for handler in found.openings for line in found.catching_clause(handler))
+    """Return the lines of the ``except`` clauses that a cancellation would enter.
+
+    That includes those for an unknown outcome, which a stopped step raises instead."""
+    found, kinds = _Handlers(code), (_CATCHING, _CATCHING_UNKNOWN)
+    return frozenset(line for each in found.openings for names in kinds for line in found.catching_clause(each, names))
 
 
 class Sequel(Enum):

@@ -31,6 +31,12 @@ async def record(ctx: Context, what: str) -> None:
     await ctx.run(note, what)
 
 
+@post.handler
+async def record_later(ctx: Context, what: str) -> None:
+    await ctx.sleep(10)
+    await ctx.run(note, what)
+
+
 @pytest.fixture(params=["always", "never"])
 def play(request):
     """Run a handler, and cancel it after 5 seconds. Return what has happened, including its end."""
@@ -358,6 +364,37 @@ async def test_tasks_that_the_cancellation_has_missed_stop_unless_cleanup_waits_
     assert await play(code) == ["mail 0", "mail 1", CANCELLED]
 
 
+async def test_a_saga_that_is_cancelled_while_it_is_undone_advises_no_refund_by_hand(play, caplog):
+    async def code(ctx: Context) -> None:
+        async with saga(ctx) as steps:
+            steps.undo(record_later, "refund")
+            raise TerminalError("sold out")
+
+    assert await play(code) == ["refund", CANCELLED]
+    assert "by hand" not in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_a_run_that_has_paused_for_a_mistake_refunds_when_it_is_cancelled(play, is_async):
+    async def code(ctx: Context) -> None:
+        await ctx.run(note, "charge")
+        try:
+            ctx.sleep(100)
+        except TerminalError:
+            await ctx.run(note, "refund")
+            raise
+
+    def blocking(ctx: Context) -> None:
+        ctx.run(note, "charge").result()
+        try:
+            ctx.sleep(100)
+        except TerminalError:
+            ctx.run(note, "refund").result()
+            raise
+
+    assert await play(code if is_async else blocking) == ["charge", "refund", CANCELLED]
+
+
 async def test_the_cleanup_of_an_adapter_runs_after_a_cancelled_handler(play):
     async def code(ctx: Context) -> None:
         before_handler_ends(lambda: send_mail(ctx))
@@ -366,7 +403,7 @@ async def test_the_cleanup_of_an_adapter_runs_after_a_cancelled_handler(play):
     assert await play(code) == ["mail", CANCELLED]
 
 
-async def test_a_task_that_is_refused_during_the_cleanup_leaves_the_result_alone(play):
+async def test_a_task_that_is_refused_during_the_cleanup_leaves_the_result_alone(play, caplog):
     async def beat(ctx):
         await ctx.sleep(10)
         await ctx.run(note, "beat")
@@ -380,6 +417,7 @@ async def test_a_task_that_is_refused_during_the_cleanup_leaves_the_result_alone
         return f"{task.cancelled()}"
 
     assert await play(code) == ["returned True"]
+    assert "put the task under asyncio.shield" in caplog.text
 
 
 async def test_a_handler_whose_task_has_swallowed_the_cancellation_gets_an_ordinary_one(play):

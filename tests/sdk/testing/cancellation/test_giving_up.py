@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from holdfast import Cancelled, Context, Limit, RetryPolicy, Service, TerminalError, saga
+from holdfast import Cancelled, Context, Limit, OutcomeUnknown, RetryPolicy, Service, TerminalError, saga
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
@@ -194,6 +194,24 @@ async def test_a_cancellation_leads_into_no_fallback_for_an_at_most_once_step(is
 
     assert await cancelled_during_the_booking(code) == end
     assert hotel.ledger == ["booked"]
+
+
+async def test_the_clause_for_an_unknown_outcome_is_cleanup_during_a_cancellation():
+    async def book_once() -> None:
+        await book()
+        raise ConnectionError
+
+    async def code(ctx: Context) -> str:
+        try:
+            await ctx.step(at_most_once=True)(book_once)
+        except Cancelled:
+            raise
+        except OutcomeUnknown:
+            await ctx.run(note, "reconciled")
+        return "unknown"
+
+    assert await cancelled_during_the_booking(code) == "unknown"
+    assert hotel.ledger == ["booked", "reconciled"]
 
 
 @pytest.mark.parametrize("limit", [None, Limit(1, "hotel")])

@@ -308,7 +308,10 @@ class FutureLevel(_message.Message):
     WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
     NESTED_FUTURES_FIELD_NUMBER: _builtins.int
     COMBINATOR_TYPE_FIELD_NUMBER: _builtins.int
+    VALIDATES_UPDATES_FIELD_NUMBER: _builtins.int
     combinator_type: Global___CombinatorType.ValueType
+    validates_updates: _builtins.bool
+    """as in SuspensionMessage"""
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -325,10 +328,11 @@ class FutureLevel(_message.Message):
         waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
         nested_futures: _abc.Iterable[_builtins.bytes] | None = ...,
         combinator_type: Global___CombinatorType.ValueType = ...,
+        validates_updates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "nested_futures", b"nested_futures", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "nested_futures", b"nested_futures", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -439,6 +443,9 @@ class SuspensionMessage(_message.Message):
     WAITING_SIGNALS_FIELD_NUMBER: _builtins.int
     WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
     AWAITING_ON_FIELD_NUMBER: _builtins.int
+    VALIDATES_UPDATES_FIELD_NUMBER: _builtins.int
+    validates_updates: _builtins.bool
+    """Holdfast extension, from Open.rules 6 on: the run does not wait for an update, but is resumed to validate one."""
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -454,10 +461,11 @@ class SuspensionMessage(_message.Message):
         waiting_signals: _abc.Iterable[_builtins.int] | None = ...,
         waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
         awaiting_on: Global___Future | None = ...,
+        validates_updates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__awaiting_on: _TypeAlias = _typing.Literal["awaiting_on"]  # noqa: Y015
     _WhichOneofArgType__awaiting_on: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on"]  # noqa: Y015
@@ -1860,6 +1868,7 @@ class AnswerUpdateCommandMessage(_message.Message):
     UPDATE_ID_FIELD_NUMBER: _builtins.int
     REJECTED_FIELD_NUMBER: _builtins.int
     PLAINTEXT_FIELD_NUMBER: _builtins.int
+    IS_EARLY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     FAILURE_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -1868,6 +1877,8 @@ class AnswerUpdateCommandMessage(_message.Message):
     """the run has refused the update before applying any of it"""
     plaintext: _builtins.bool
     """the update's caller has no codec, so the value is not encoded"""
+    is_early: _builtins.bool
+    """it was rejected before its turn"""
     name: _builtins.str
     """the update's handler"""
     @_builtins.property
@@ -1880,13 +1891,14 @@ class AnswerUpdateCommandMessage(_message.Message):
         update_id: _builtins.bytes = ...,
         rejected: _builtins.bool = ...,
         plaintext: _builtins.bool = ...,
+        is_early: _builtins.bool = ...,
         value: Global___Value | None = ...,
         failure: Global___Failure | None = ...,
         name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "result", b"result", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "name", b"name", "plaintext", b"plaintext", "rejected", b"rejected", "result", b"result", "update_id", b"update_id", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "is_early", b"is_early", "name", b"name", "plaintext", b"plaintext", "rejected", b"rejected", "result", b"result", "update_id", b"update_id", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["value", "failure"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015

@@ -924,8 +924,8 @@ class WorkflowContext(ObjectContext):
             if not await ctx.handle_updates(cart, until=lambda: cart.is_closed, timeout="1h"): ...
 
         The result is True when ``until`` holds, and False after ``timeout``; neither interrupts an update. Later
-        updates wait for the next call, or fail when the run ends. Like every operation, it starts immediately, so
-        updates are also applied while the run waits for something else.
+        updates wait for the next call unless their validator refuses them, and fail when the run ends. Like every
+        operation, it starts immediately, so updates are also applied while the run waits for something else.
         """
         raise NotImplementedError
 

@@ -45,6 +45,10 @@ class Update(Keyed[P, R_co], Generic[V, P, R_co]):
         If it raises an error or returns False, the update is not applied. The caller gets a TerminalError as it is, and
         any other error with code 400. A validator only reads, and is not called on replay.
 
+        An update meets its validator as soon as the updates before it have ended, and again if it has had to wait for
+        its turn. The first time, the validator gets the latest variables of `WorkflowContext.handle_updates` that have
+        the type in its hint. If there are none since the run's start or checkpoint, the update just waits.
+
         It runs before the update's interceptors. Holdfast discards a validator's changes to the variables, but notices
         them only while the variables are smaller than 64 KiB.
         """

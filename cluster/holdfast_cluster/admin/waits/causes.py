@@ -106,7 +106,7 @@ def causes_of(row: Invocation, storage: TableReader, known: Circumstances) -> It
 
 
 def waiting_updates(run: Invocation, storage: TableReader) -> list[Cause]:
-    """Return the remarks on the updates that a run has not answered, such as a second click on an approval."""
+    """Return the remarks on the updates that a run has not answered."""
     rows = (storage.get(t.INVOCATIONS, b"", t.sortable_id(each)) for each in update_ids(storage, run))
     waiting = [row for row in rows if row is not None and row.is_waiting_update]  # Some may have been killed.
     listed = [

@@ -20,6 +20,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal.notification import (
@@ -32,6 +34,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.frame_body import InvalidCommand, InvalidFrame, decode
 from holdfast_partition_processor.model.invocation import Combination, Waiting
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import HEADER_BYTES, SIGNAL_CANCEL
 
 DEPTH_MAX = 1_000
@@ -81,7 +84,7 @@ def parse(body: bytes) -> Waiting:
     if waiting == Waiting():
         raise InvalidFrame("Suspension: it names nothing that it waits for")
     if all(node.combinator_type not in _COMBINATORS for _, node in nodes):
-        return waiting
+        return replace(waiting, validates_updates=True) if nodes[0][1].validates_updates else waiting
     tree = tuple(Combination(parent, node.combinator_type, tuple(_keys(node))) for parent, node in nodes)
     return Waiting(waiting.completions, waiting.signals, waiting.named_signals, tree)
 
@@ -137,6 +140,8 @@ def _signal_keys(waiting: Waiting) -> Iterator[bytes]:
         yield signal_key(index)
     for name in waiting.named_signals:
         yield named_signal_key(name)
+    if waiting.validates_updates:
+        yield named_signal_key(UPDATE_SIGNAL)
 
 
 def _succeeded(frame: bytes) -> bool:

@@ -251,6 +251,7 @@ WAITING_CHANGES = (
     "An event wakes more than 1,000 waiters, and more than 1,000 events of one name and key are kept.",
     "An invocation may have more than 100 open waits for one name and key of an event.",
     "More than 1,000 updates may wait for one workflow.",
+    "A validator refuses a late update at once, so that it does not count for the next stage.",
     "A run that fails because somebody has cancelled or killed its callee counts as failed by an error.",
     "Names of limits that are equal in their first 256 characters name different limits.",
     "An invocation may hold or await more than 1,000 permits, and more than 100,000 may wait for one limit.",

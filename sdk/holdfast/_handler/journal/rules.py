@@ -88,6 +88,8 @@ CLEANUP_RULES = 6
 """A cancelled handler can begin work only as cleanup; see `cleanup_only`."""
 GIVING_UP_RULES = 6
 """Cancelling the future of a call cancels the callee, and cancelling that of a step interrupts its coroutine."""
+VALIDATION_RULES = 6
+"""An update that has to wait for its turn meets its validator before that too; see `features.updates`."""
 CURRENT_RULES = 6
 
 

@@ -14,16 +14,16 @@ empty journal, so it must record which signals were consumed.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
 import msgspec
 
-from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter, Waiter
+from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter, UpdateWaiter, Waiter
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
-from holdfast_proto.journal.framing import MessageType, encode_frame
+from holdfast_proto.journal.framing import SIGNAL_CANCEL, MessageType, encode_frame
 
 SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""
@@ -161,7 +161,7 @@ class Signals:
         self._reported: SignalIds = ((), ())  # The awaited signals that the node last learned of.
         self._updates: deque[pb.Notification] = deque()
         """The signals that are updates, until the run takes them from here."""
-        self._update_waiter: Waiter | None = None
+        self._update_waiter: UpdateWaiter | None = None
         self._promises: dict[int, AnswerWaiter] = {}
         """The waits for promises, by completion id."""
         self.waiters_created = 0
@@ -211,7 +211,7 @@ class Signals:
         if waiter.is_pending:
             self._asked.setdefault(name, named)
 
-    def wait_for_updates(self, waiter: Waiter) -> deque[pb.Notification]:
+    def wait_for_updates(self, waiter: UpdateWaiter) -> deque[pb.Notification]:
         """Return the queue to which updates are delivered. ``waiter`` tells whether the run waits for one."""
         self._update_waiter = waiter
         return self._updates
@@ -245,6 +245,16 @@ class Signals:
         if self._update_waiter is not None and self._update_waiter.awaited:
             names = (*names, UPDATE_SIGNAL)
         return tuple(indexes), names
+
+    def suspension(self, completions: Iterable[int]) -> pb.SuspensionMessage:
+        """Build the message that lets these completions, the awaited signals or a cancellation wake the handler."""
+        awakeables, names = self.awaited_ids()
+        return pb.SuspensionMessage(
+            waiting_completions=completions,
+            waiting_signals=[SIGNAL_CANCEL, *awakeables],
+            waiting_named_signals=names,
+            validates_updates=self._update_waiter is not None and self._update_waiter.validates,
+        )
 
     def take_report(self) -> list[bytes]:
         """Return the frame that lists the awaited signals, unless the node knows them."""

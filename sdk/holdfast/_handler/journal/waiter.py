@@ -21,6 +21,15 @@ class Waiter(Protocol):
     def fail(self, error: BaseException) -> None: ...
 
 
+class UpdateWaiter(Waiter, Protocol):
+    """The recipient of a run's updates."""
+
+    @property
+    def validates(self) -> bool:
+        """Whether it may refuse an update that arrives now, even if it is not `awaited`."""
+        ...
+
+
 class AnswerWaiter(Waiter, Protocol):
     """The recipient of an awakeable's answer, or of a promise's result."""
 

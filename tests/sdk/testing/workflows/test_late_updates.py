@@ -1,0 +1,191 @@
+"""An update meets its validator as soon as the updates before it have ended, and again at its turn."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+from holdfast import TerminalError, Workflow, WorkflowContext
+from holdfast.testing import Engine
+from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
+
+
+@dataclass
+class Review:
+    by: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Survey:
+    by: list[str] = field(default_factory=list)
+
+
+async def tranches(ctx: WorkflowContext, pause: int) -> list[str]:
+    approvers = []
+    for _ in range(2):
+        review = Review()
+        await ctx.handle_updates(review, until=lambda review=review: review.by)
+        approvers += review.by
+        if pause:
+            await ctx.sleep(pause)
+    return approvers
+
+
+def tranches_blocking(ctx: WorkflowContext, pause: int) -> list[str]:
+    approvers = []
+    for _ in range(2):
+        review = Review()
+        ctx.handle_updates(review, until=lambda review=review: review.by).result()
+        approvers += review.by
+        if pause:
+            ctx.sleep(pause).result()
+    return approvers
+
+
+def once(review: Review, who: str) -> bool:
+    return who == "early" or not review.by
+
+
+class Loan:
+    def __init__(self, main: Any, validator: Any = once) -> None:
+        self.workflow = workflow = Workflow("loan")
+        self.run = workflow.main(name="run")(main)
+
+        @workflow.update
+        def approve(ctx: WorkflowContext, review: Any, who: str) -> None:
+            review.by.append(who)
+
+        async def slowly(ctx: WorkflowContext, review: Any, who: str) -> None:
+            await ctx.sleep("1h")
+            review.by.append(who)
+
+        def slowly_blocking(ctx: WorkflowContext, review: Any, who: str) -> None:
+            ctx.sleep("1h").result()
+            review.by.append(who)
+
+        self.approve = approve
+        self.slowly = workflow.update(name="slowly")(slowly if self.run.definition.is_async else slowly_blocking)
+        if validator is not None:
+            approve.validator(validator)
+
+
+both_kinds = pytest.mark.parametrize("main", [tranches, tranches_blocking])
+DAY = 86_400
+
+
+async def code_of(call: Any) -> int:
+    with pytest.raises(TerminalError) as raised:
+        await call
+    return raised.value.code
+
+
+@both_kinds
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize("delay", [0, 3_600], ids=["at once", "suspended"])
+async def test_a_second_click_is_refused_at_once(main: Any, replay: Any, delay: int) -> None:
+    loan = Loan(main)
+    async with Engine([loan.workflow], replay=replay) as engine:
+        run = await engine.send(loan.run["k"], DAY)
+        await engine.call(loan.approve["k"], "ann")
+        await engine.advance(delay)
+        for _ in range(2):
+            assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
+        await engine.advance(DAY)
+        await engine.call(loan.approve["k"], "bob")
+        assert await run.result(timeout=None) == ["ann", "bob"]
+
+
+@both_kinds
+async def test_a_click_behind_a_slow_update_is_judged_before_the_next_stage_opens(main: Any) -> None:
+    loan = Loan(main)
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"], 0)
+        await engine.send(loan.slowly["k"], "ann")
+        assert await code_of(engine.call(loan.approve["k"], "ann", timeout=None)) == 400
+        await engine.call(loan.approve["k"], "bob")
+        assert await run.result() == ["ann", "bob"]
+
+
+@both_kinds
+async def test_an_update_that_passes_waits_and_is_validated_again(main: Any) -> None:
+    loan = Loan(main, lambda review, who: who == "bob" or bool(review.by))
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"], DAY)
+        await engine.call(loan.approve["k"], "bob")
+        stale, valid = await engine.send(loan.approve["k"], "ann"), await engine.send(loan.approve["k"], "bob")
+        await engine.advance("1h")
+        assert [(await engine.status(each.id)).status for each in (stale, valid)] == ["pending", "pending"]
+        assert await code_of(stale.result(timeout=None)) == 400
+        assert await run.result(timeout=None) == ["bob", "bob"]
+
+
+@both_kinds
+async def test_an_update_is_judged_when_the_one_before_it_is_killed(main: Any) -> None:
+    loan = Loan(main)
+    async with Engine([loan.workflow]) as engine:
+        await engine.send(loan.run["k"], DAY)
+        await engine.call(loan.approve["k"], "ann")
+        early, late = await engine.send(loan.approve["k"], "early"), await engine.send(loan.approve["k"], "ann")
+        await engine.advance("1h")
+        assert (await engine.status(late.id)).status == "pending"
+        await engine.kill(early.id)
+        assert await code_of(late.result(timeout=5)) == 400
+
+
+async def test_a_validator_gets_the_latest_variables_of_its_type() -> None:
+    async def main(ctx: WorkflowContext) -> None:
+        for variables in (Survey(["nobody"]), Review(), Survey()):
+            await ctx.handle_updates(variables, timeout="1h")
+            await ctx.sleep("1h")
+
+    loan = Loan(main)
+    async with Engine([loan.workflow]) as engine:
+        await engine.send(loan.run["k"])
+        await engine.advance("90m")
+        await engine.call(loan.approve["k"], "ann", timeout=None)  # There has been no review yet.
+        await engine.advance("210m")
+        assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
+
+
+@both_kinds
+@pytest.mark.parametrize("validator", [None, lambda review, who: who == "last"], ids=["removed", "stricter"])
+async def test_a_replay_keeps_the_decisions_of_another_validator(main: Any, validator: Any) -> None:
+    loan = Loan(main)
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"], DAY)
+        await engine.call(loan.approve["k"], "ann")
+        assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
+        await engine.call(loan.approve["k"], "early", timeout=None)
+        await engine.deploy([Loan(main, validator).workflow], take_over=True)
+        assert await run.result(timeout=None) == ["ann", "early"]
+
+
+@both_kinds
+async def test_what_a_validator_changes_before_the_turn_is_discarded(main: Any) -> None:
+    seen: list[list[str]] = []
+
+    def careless(review: Review, who: str) -> bool:
+        seen.append(list(review.by))
+        if review.by:
+            review.by.append("checked")
+        return who != "refused"
+
+    loan = Loan(main, careless)
+    async with Engine([loan.workflow], replay="never") as engine:
+        run = await engine.send(loan.run["k"], DAY)
+        await engine.call(loan.approve["k"], "ann")
+        assert await code_of(engine.call(loan.approve["k"], "refused", timeout=5)) == 400
+        await engine.send(loan.approve["k"], "bob")
+        assert await run.result(timeout=None) == ["ann", "bob"]
+    assert seen == [[], ["ann"], ["ann"], []]
+
+
+@both_kinds
+async def test_under_earlier_rules_a_late_update_waits(main: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SDK_RULES_BY_FORMAT, 8, 5)
+    loan = Loan(main)
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"], DAY)
+        for _ in range(2):
+            await engine.call(loan.approve["k"], "ann", timeout=None)
+        assert await run.result(timeout=None) == ["ann", "ann"]

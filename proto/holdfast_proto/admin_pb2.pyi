@@ -4845,10 +4845,13 @@ class PutScheduleRequest(_message.Message):
     SCHEDULE_FIELD_NUMBER: _builtins.int
     REPLACE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    LACKS_CODEC_FIELD_NUMBER: _builtins.int
     replace: _builtins.bool
     """Replace an existing schedule with that name."""
     dry_run: _builtins.bool
     """Only report when it would run."""
+    lacks_codec: _builtins.bool
+    """As in the ingress's InvokeRequest."""
     @_builtins.property
     def schedule(self) -> _endpoint_pb2.Schedule: ...
     def __init__(
@@ -4857,10 +4860,11 @@ class PutScheduleRequest(_message.Message):
         schedule: _endpoint_pb2.Schedule | None = ...,
         replace: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
+        lacks_codec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "replace", b"replace", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "lacks_codec", b"lacks_codec", "replace", b"replace", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -89,6 +89,7 @@ class InvokeRequest(_message.Message):
     DECLARATION_FIELD_NUMBER: _builtins.int
     ATTACH_TO_FIELD_NUMBER: _builtins.int
     START_SHAPE_FIELD_NUMBER: _builtins.int
+    LACKS_CODEC_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
@@ -108,6 +109,10 @@ class InvokeRequest(_message.Message):
     """
     start_shape: _builtins.str
     """for the run's input in the header x-holdfast-start; see InputCommandMessage"""
+    lacks_codec: _builtins.bool
+    """The client could have a codec, but has none and has not chosen plain text. If the service has one, the request is
+    refused with 400 and the reason needs-codec, unless it carries no value.
+    """
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -133,10 +138,11 @@ class InvokeRequest(_message.Message):
         declaration: _builtins.str = ...,
         attach_to: _builtins.str = ...,
         start_shape: _builtins.str = ...,
+        lacks_codec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_shape", b"start_shape", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "lacks_codec", b"lacks_codec", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_shape", b"start_shape", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -436,6 +442,7 @@ class IngestRecord(_message.Message):
     EXECUTE_AT_MS_FIELD_NUMBER: _builtins.int
     WRITTEN_FOR_FIELD_NUMBER: _builtins.int
     WAITS_FOR_CODE_FIELD_NUMBER: _builtins.int
+    LACKS_CODEC_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """greater than the previous record's; there may be gaps"""
     body: _builtins.bytes
@@ -449,6 +456,8 @@ class IngestRecord(_message.Message):
     """If its handler is not deployed, the record is accepted and waits for it, in its place among the calls for its key.
     If the handler then can't take it, its invocation fails. Until an upgrade from 0.10.0 is finished, it gets 404.
     """
+    lacks_codec: _builtins.bool
+    """see InvokeRequest"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -464,10 +473,11 @@ class IngestRecord(_message.Message):
         execute_at_ms: _builtins.int = ...,
         written_for: _builtins.str = ...,
         waits_for_code: _builtins.bool = ...,
+        lacks_codec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "execute_at_ms", b"execute_at_ms", "headers", b"headers", "idempotency_key", b"idempotency_key", "offset", b"offset", "target", b"target", "waits_for_code", b"waits_for_code", "written_for", b"written_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "execute_at_ms", b"execute_at_ms", "headers", b"headers", "idempotency_key", b"idempotency_key", "lacks_codec", b"lacks_codec", "offset", b"offset", "target", b"target", "waits_for_code", b"waits_for_code", "written_for", b"written_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -760,17 +770,21 @@ class ResolveAwakeableRequest(_message.Message):
 
     AWAKEABLE_ID_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    LACKS_CODEC_FIELD_NUMBER: _builtins.int
     awakeable_id: _builtins.str
     value: _builtins.bytes
+    lacks_codec: _builtins.bool
+    """see InvokeRequest"""
     def __init__(
         self,
         *,
         awakeable_id: _builtins.str = ...,
         value: _builtins.bytes = ...,
+        lacks_codec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeable_id", b"awakeable_id", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeable_id", b"awakeable_id", "lacks_codec", b"lacks_codec", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -829,6 +843,7 @@ class SignalRequest(_message.Message):
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
     START_SHAPE_FIELD_NUMBER: _builtins.int
+    LACKS_CODEC_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.bytes
     failure: _builtins.str
@@ -836,6 +851,8 @@ class SignalRequest(_message.Message):
     idempotency_key: _builtins.str
     """a repeated key for this invocation is the same signal, delivered once"""
     start_shape: _builtins.str
+    """see InvokeRequest"""
+    lacks_codec: _builtins.bool
     """see InvokeRequest"""
     @_builtins.property
     def invocation(self) -> Global___AttachRequest: ...
@@ -853,10 +870,11 @@ class SignalRequest(_message.Message):
         idempotency_key: _builtins.str | None = ...,
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         start_shape: _builtins.str = ...,
+        lacks_codec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "result", b"result", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "name", b"name", "result", b"result", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "lacks_codec", b"lacks_codec", "name", b"name", "result", b"result", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -901,6 +919,7 @@ class PublishRequest(_message.Message):
     RETENTION_MS_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     SORTED_DIGEST_FIELD_NUMBER: _builtins.int
+    LACKS_CODEC_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     key: _builtins.str
     value: _builtins.bytes
@@ -912,6 +931,8 @@ class PublishRequest(_message.Message):
     """random, and the same in each retry: a retry is not reported as a repetition"""
     sorted_digest: _builtins.bytes
     """of the value; see InvokeRequest"""
+    lacks_codec: _builtins.bool
+    """see InvokeRequest"""
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """for the subscribers"""
@@ -927,10 +948,11 @@ class PublishRequest(_message.Message):
         retention_ms: _builtins.int = ...,
         token: _builtins.bytes = ...,
         sorted_digest: _builtins.bytes = ...,
+        lacks_codec: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "retention_ms", b"retention_ms", "sorted_digest", b"sorted_digest", "token", b"token", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "lacks_codec", b"lacks_codec", "retention_ms", b"retention_ms", "sorted_digest", b"sorted_digest", "token", b"token", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

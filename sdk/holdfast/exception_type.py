@@ -20,7 +20,7 @@ class ExceptionType:
     exception group counts only if the declared exception is its only member.
 
     The copy has the message, and the ``args`` and attributes that are plain JSON or declared here. It has no cause or
-    traceback, and its constructor is not called. A codec encodes the attributes, but not the message.
+    traceback, and its constructor is not called. A codec encodes the attributes and the message.
     """
 
     __slots__ = ("attributes", "kind")

@@ -22,7 +22,7 @@ from holdfast._calls.queue_options import QueueOptions, with_queue_options
 from holdfast._calls.target import checked_handler, split_options
 from holdfast._calls.wire import require_str
 from holdfast._client.request import encode_body, headers_for, written_for
-from holdfast.codec import CODED_HEADER, Codec, encode
+from holdfast.codec import CODED_HEADER, PLAINTEXT, Codec, encode
 from holdfast.handler import Handler
 from holdfast.ingress_errors import IngressError
 from holdfast.retry_policy import When, point_ms, wait_ms
@@ -247,7 +247,7 @@ def _insert(
     codec: Codec | None,
 ) -> Any:
     text, data, headers = None, None, with_queue_options(headers, options)
-    if codec is not None:
+    if codec is not None and codec is not PLAINTEXT:
         data, headers = encode(codec, body) or None, {**headers, CODED_HEADER: "1"}
     elif headers.get("content-type") == "application/json":
         text = body.decode()

@@ -127,4 +127,5 @@ class Record:
         if offset < 0:
             raise ValueError(f"offset must be 0 or more, not {offset}")
         record = pb.IngestRecord(offset=offset, target=target, body=body, headers=headers, written_for=parameters)
+        record.lacks_codec = True
         await self._stream.add(record)

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog import failure_handlers, subscriptions
 from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.codecs import with_codec_mark
 from holdfast_partition_processor.catalog.in_use import offers_of, revisions_of
 from holdfast_partition_processor.catalog.limit_checks import (
     check_gatherings,
@@ -69,6 +70,10 @@ class Manifest(Protocol):
     @property
     def http(self) -> HttpEndpoint | None:
         """The connection options of an HTTP endpoint; None for sessions over gRPC."""
+
+    @property
+    def has_codec(self) -> bool:
+        """Whether the app encodes its values."""
 
 
 class RegistrationOutcome(Enum):
@@ -145,7 +150,7 @@ def plan_registration(
         http=manifest.http,
     )
     outcome = RegistrationOutcome.CREATED if known is None else RegistrationOutcome.OVERWRITTEN
-    numbered = number_revisions(planned, catalog.deployments.values())
+    numbered = number_revisions(with_codec_mark(planned, manifest.has_codec), catalog.deployments.values())
     return Registration(outcome, numbered, tuple(describe_changes(catalog, known, numbered)))
 
 
@@ -175,7 +180,7 @@ def plan_move(
             "continue. Register it as another deployment, or use force"
         )
     planned = replace(
-        moved,
+        with_codec_mark(moved, manifest.has_codec),
         address=address,
         sdk=manifest.sdk,
         min_protocol_version=manifest.min_protocol_version,

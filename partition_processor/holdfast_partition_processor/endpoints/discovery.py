@@ -100,6 +100,7 @@ class Manifest(msgspec.Struct, frozen=True):
     services: tuple[Service, ...]
     http: HttpEndpoint | None = None
     """The HTTP settings of the endpoint; None if it uses gRPC sessions."""
+    has_codec: bool = False
 
 
 async def discover(
@@ -180,7 +181,7 @@ def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) ->
     _check_count("services", len(response.services), SERVICES_MAX)
     services = tuple(_service(service) for service in response.services)
     _check_unique("services", (service.name for service in services))
-    return Manifest(response.sdk[:SDK_CHARACTERS_MAX], low, high, services, http)
+    return Manifest(response.sdk[:SDK_CHARACTERS_MAX], low, high, services, http, response.has_codec)
 
 
 def in_namespace(namespace: str, manifest: registration.Manifest) -> Manifest:
@@ -195,7 +196,8 @@ def in_namespace(namespace: str, manifest: registration.Manifest) -> Manifest:
         return replace(service, name=name, schedules=schedules)
 
     services = tuple(map(stored, manifest.services))
-    return Manifest(manifest.sdk, manifest.min_protocol_version, manifest.max_protocol_version, services, manifest.http)
+    low, high = manifest.min_protocol_version, manifest.max_protocol_version
+    return Manifest(manifest.sdk, low, high, services, manifest.http, manifest.has_codec)
 
 
 def _service(manifest: ep.ServiceManifest) -> Service:

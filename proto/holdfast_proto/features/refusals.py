@@ -25,6 +25,7 @@ class Reason(StrEnum):
     UNKNOWN_HANDLER = "unknown-handler"  # Its service is registered.
     TAKES_NO_BODY = "takes-no-body"
     INVALID_INPUT = "invalid-input"  # The call would supersede another, and then fail for its input.
+    NEEDS_CODEC = "needs-codec"  # The service has a codec, and the client has none.
     NOTHING_CHANGED = "nothing-changed"  # An operation that is unavailable has certainly had no effect.
     STOPPING = "stopping"  # The node stops, and another one can serve the request.
     UNKNOWN_METHOD = "unknown-method"  # The node that was asked runs an earlier release.

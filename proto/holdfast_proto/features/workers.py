@@ -39,6 +39,8 @@ PINNED_METADATA = "holdfast.pinned"
 LIKE_WORKERS = ("holdfast.like_workers", "true")
 """Metadata of the test engine's deployments, which have addresses, but take jobs as a version of workers does."""
 
+JOURNAL_MISMATCH = 570
+"""The error code of an attempt whose code does not fit its journal."""
 NEWER_FIELD = 572
 """The error code of an attempt that got a value for another version; see ``Open`` in endpoint.proto."""
 TYPES_CHARACTERS_MAX = 256 * 1024

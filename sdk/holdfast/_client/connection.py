@@ -11,7 +11,8 @@ from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from holdfast.codec import CODED_HEADER, Codec, decode, encode
+from holdfast._calls.error_texts import make_readable, readable
+from holdfast.codec import CODED_HEADER, PLAINTEXT, Codec, decode, encode
 from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
@@ -119,7 +120,10 @@ Request = TypeVar("Request", pb.InvokeRequest, pb.IngestRecord)
 
 
 class CodedConnection(Connection):
-    """A connection that encodes and decodes payloads with a codec. Its methods can also raise CodecFailed."""
+    """A connection that encodes and decodes payloads with a codec. Its methods can also raise CodecFailed.
+
+    A client sets ``lacks_codec`` in each request with a value, and only this class clears it.
+    """
 
     def __init__(self, connection: Connection, codec: Codec) -> None:
         self._connection = connection
@@ -134,7 +138,7 @@ class CodedConnection(Connection):
         return decode(self._codec, body)
 
     async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse:
-        return self._decode(await self._start(request, lambda: self._connection.invoke(request)))
+        return self._decode(await self._start(request, lambda: self._explained(self._connection.invoke(request))))
 
     async def send(self, request: pb.SendRequest) -> pb.SendResponse:
         return await self._start(request.request, lambda: self._connection.send(request))
@@ -152,7 +156,16 @@ class CodedConnection(Connection):
         return await submit()
 
     async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse:
-        return self._decode(await self._connection.attach(request))
+        return self._decode(await self._explained(self._connection.attach(request)))
+
+    async def _explained(self, waiting: Awaitable[Answer]) -> Answer:
+        """An embedded node ends the wait for a paused invocation with an error that quotes its failure."""
+        try:
+            return await waiting
+        except IngressError as error:
+            error.message = readable(self._codec, error.message)
+            error.args = (error.message,)
+            raise
 
     async def output(self, request: pb.AttachRequest) -> pb.OutputResponse:
         answer = await self._connection.output(request)
@@ -171,13 +184,14 @@ class CodedConnection(Connection):
         return await self._connection.stream_url(request)
 
     async def resolve_awakeable(self, request: pb.ResolveAwakeableRequest) -> None:
-        request.value = encode(self._codec, request.value)
+        request.value, request.lacks_codec = encode(self._codec, request.value), False
         await self._connection.resolve_awakeable(request)
 
     async def reject_awakeable(self, request: pb.RejectAwakeableRequest) -> None:
         await self._connection.reject_awakeable(request)
 
     async def signal(self, request: pb.SignalRequest) -> None:
+        request.lacks_codec = False
         if request.HasField("value"):
             request.value = encode(self._codec, request.value)
         if request.headers:
@@ -185,15 +199,18 @@ class CodedConnection(Connection):
         await self._connection.signal(request)
 
     async def publish(self, request: pb.PublishRequest) -> pb.PublishResponse:
-        request.value = encode(self._codec, request.value)
-        request.headers[CODED_HEADER] = "1"
+        request.value, request.lacks_codec = encode(self._codec, request.value), False
+        if self._codec is not PLAINTEXT:
+            request.headers[CODED_HEADER] = "1"
         return await self._connection.publish(request)
 
     async def cancel(self, request: pb.AttachRequest) -> None:
         await self._connection.cancel(request)
 
     async def administer(self, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
-        return await self._connection.administer(method, request, safe_to_repeat=safe_to_repeat)
+        response = await self._connection.administer(method, request, safe_to_repeat=safe_to_repeat)
+        make_readable(self._codec, response)
+        return response
 
     def namespace(self) -> str:
         return self._connection.namespace()
@@ -202,7 +219,7 @@ class CodedConnection(Connection):
         return self._connection.now_ms()
 
     async def put_schedule(self, request: admin.PutScheduleRequest) -> admin.ScheduleState:
-        request.schedule.input = encode(self._codec, request.schedule.input)
+        request.schedule.input, request.lacks_codec = encode(self._codec, request.schedule.input), False
         return await self._connection.put_schedule(request)
 
     async def delete_schedule(self, request: admin.ScheduleRequest) -> None:
@@ -223,11 +240,13 @@ class CodedConnection(Connection):
         await self._connection.close()
 
     def _encode(self, request: Request) -> Request:
-        request.body = encode(self._codec, request.body)
+        request.body, request.lacks_codec = encode(self._codec, request.body), False
         self._encode_headers(request.headers)
         return request
 
     def _encode_headers(self, headers: MutableMapping[str, str]) -> None:
+        if self._codec is PLAINTEXT:
+            return
         headers[CODED_HEADER] = "1"
         if START_HEADER in headers:
             headers[START_HEADER] = start_text(encode(self._codec, start_body(headers[START_HEADER])))
@@ -235,6 +254,8 @@ class CodedConnection(Connection):
     def _decode(self, response: pb.InvokeResponse) -> pb.InvokeResponse:
         if response.value:
             response.value = decode(self._codec, response.value)
+        elif response.HasField("failure"):
+            make_readable(self._codec, response.failure)
         return response
 
 

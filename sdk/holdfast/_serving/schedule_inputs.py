@@ -7,15 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from holdfast.codec import MARK, Codec, CodecFailed, decode, encode
+from holdfast.codec import MARK, PLAINTEXT, Codec, CodecFailed, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 
 
 def with_encoded_inputs(manifest: ep.DiscoverResponse, codec: Codec | None) -> ep.DiscoverResponse:
-    """Return the manifest with each schedule's input encoded. Raises CodecFailed."""
-    if codec is None:
+    """Return the manifest with each schedule's input encoded, and with ``has_codec``. Raises CodecFailed."""
+    if codec is None or codec is PLAINTEXT:
         return manifest
     encoded = ep.DiscoverResponse.FromString(manifest.SerializeToString())
+    encoded.has_codec = True
     for service in encoded.services:
         for schedule in service.schedules:
             schedule.input = encode(codec, schedule.input)

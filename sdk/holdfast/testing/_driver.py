@@ -23,6 +23,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from holdfast._blobs import location
+from holdfast._calls.error_texts import readable
 from holdfast._client.connection import Connection, next_offset
 from holdfast._client.destinations import Destination
 from holdfast._client.ingress import admin_code, check_size, ingress_error
@@ -97,6 +98,7 @@ class EngineDriver:
         codec: Codec | None,
     ) -> None:
         self.clock = VirtualClock(started_ms)
+        self._codec = codec
         self._variables = copy_context()
         self._loop = asyncio.get_running_loop()
         self.disk = SimulatedDisk()
@@ -307,7 +309,8 @@ class EngineDriver:
     def _report_stuck(self) -> None:
         """Fail the pending waits if any invocation is paused or waits for its code, because they may depend on it."""
         if paused := self.node.paused():
-            self._fail_waiters(HandlerFailed(f"paused: {'; '.join(paused)}"))
+            message = f"paused: {'; '.join(paused)}"
+            self._fail_waiters(HandlerFailed(message if self._codec is None else readable(self._codec, message)))
         elif missing := self.node.missing_code():
             self._fail_waiters(_not_served(missing))
 

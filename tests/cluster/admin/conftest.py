@@ -172,6 +172,7 @@ class FakeManifest:
     min_protocol_version: int = 6
     max_protocol_version: int = 6
     http: HttpEndpoint | None = None
+    has_codec: bool = False
 
 
 def service(name: str, kind: ServiceType = ServiceType.SERVICE, *handlers: str) -> Service:

@@ -10,7 +10,7 @@ from dataclasses import make_dataclass
 import pytest
 
 from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
-from holdfast import Client, Context, Endpoint, RetryPolicy, Service, VirtualObject
+from holdfast import Client, Context, Endpoint, IngressError, RetryPolicy, Service, VirtualObject
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import call, command, labelled, listed, refusal, soon, worker
 from tests.shared_nodes import shared
@@ -146,6 +146,24 @@ class Salted:
 
     def decode(self, data):
         return data[8:]
+
+
+async def test_a_version_needs_a_codec_while_its_latest_worker_has_one(node):
+    service = Service("coded")
+
+    @service.handler
+    async def echo(ctx: Context, text: str) -> str:
+        return text
+
+    async with Client(node.address) as client:
+        async with worker(node, "coded", service):
+            assert await client.call(echo, "it") == "it"
+        async with worker(node, "coded", service, codec=Salted()):
+            with pytest.raises(IngressError, match="has a codec"):
+                await client.call(echo, "it")
+            assert await call(node, "coded/echo", '"it"') == "it"
+        async with worker(node, "coded", service):
+            assert await client.call(echo, "it") == "it"
 
 
 async def test_a_schedule_in_code_runs_and_its_encoded_input_is_compared(node):

@@ -214,6 +214,7 @@ class FakeManifest:
     min_protocol_version: int = 6
     max_protocol_version: int = 6
     http: HttpEndpoint | None = None
+    has_codec: bool = False
 
 
 def test_a_new_address_is_created_with_the_next_revision_of_each_service() -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+from holdfast.testing import Engine
+
 SECRET = "attack at dawn"
 
 
@@ -26,3 +28,9 @@ class Tripling:
 
     def decode(self, data: bytes) -> bytes:
         return data[: len(data) // 3]
+
+
+def stored_bytes(engine: Engine) -> bytes:
+    """Return all that the engine's node has written."""
+    disk = engine._driver.disk
+    return b"".join(disk.content(path) for path in disk.paths())

@@ -10,15 +10,14 @@ from itertools import islice
 from holdfast_partition_processor.leader.maintenance.mover import Stay
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_proto.features.workers import JOURNAL_MISMATCH
 from holdfast_proto.journal.framing import HEADER, is_notification
-
-MISMATCH_CODE = 570
 
 
 def entry_of_failure(row: Invocation, storage: t.TableReader) -> int | None:
     """Return the entry at which the last attempt has failed, if that was a mismatch."""
     last = row.last_failure
-    if last is None or last.failure.code != MISMATCH_CODE or not row.retry_count:
+    if last is None or last.failure.code != JOURNAL_MISMATCH or not row.retry_count:
         return None
     return _entry_of_command(row, storage, last.related_index)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from holdfast_cluster.core.ingress import plain_text
 from holdfast_cluster.core.ingress.payloads import check_digest, check_input
 from holdfast_cluster.core.ingress.requests import IngressRequest, OutstandingRequests
 from holdfast_cluster.core.routing import ingress_error
@@ -31,7 +32,7 @@ TOKEN_BYTES_MAX = 64
 
 
 class Event(msgspec.Struct, frozen=True):
-    """An event as a client has sent it. ``headers`` come from `InputHeaders`; ingress.proto explains the last two."""
+    """An event as a client has sent it. ``headers`` come from `InputHeaders`; ingress.proto explains the last three."""
 
     name: str
     key: str
@@ -41,6 +42,7 @@ class Event(msgspec.Struct, frozen=True):
     retention_ms: int | None
     token: bytes = b""
     sorted_digest: bytes = b""
+    lacks_codec: bool = False
 
     @property
     def is_encoded(self) -> bool:
@@ -72,6 +74,8 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
     topic, token = topic_id(name, event.key), event.token or fresh
     if not all(caller.covers(service) for service, _ in catalog.subscribers.get(name, ())):
         raise IngressError(403, caller.needs_all_services(f"the event {event.name}, which other services handle,"))
+    if event.lacks_codec:
+        plain_text.check_event(catalog, name, event.value)
     try:
         headers = pb.InputCommandMessage.FromString(event.headers).headers
         subscribers = tuple(catalog.subscribers_of(name, event.key, event.value, headers))

@@ -9,6 +9,7 @@ reaches the partition that recognises it.
 
 from __future__ import annotations
 
+from holdfast_cluster.core.ingress import plain_text
 from holdfast_cluster.core.ingress.id_generator import UNIQUE
 from holdfast_cluster.core.ingress.ingress import Callee, Ingress
 from holdfast_cluster.core.ingress.payloads import call_attributes, of_grpc, record_as_json
@@ -35,6 +36,8 @@ def call_of(ingress: Ingress, caller: Caller, record: pb.IngestRecord, fresh: by
     callee = ingress.callee(service, target.handler, target.key if target.HasField("key") else None)
     if caller is not ANYONE:
         callee = callee.for_caller(caller)
+    if record.lacks_codec:
+        plain_text.check_call(callee.resolved, record.body)
     callee = _written_for(callee, record.written_for)
     wanted = callee.resolved.handler.input.content_type
     headers, body = record_as_json(_headers_of(record), record.body, wanted)

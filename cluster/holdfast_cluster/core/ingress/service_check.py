@@ -1,4 +1,4 @@
-"""Confines a client whose token is limited to services, when it names an invocation by id.
+"""Checks the service of an invocation that a client names by id: its token may be limited, or it may lack a codec.
 
 An id does not reveal its service, so the ingress first asks the partition's leader for it.
 The answer can't go stale: an id that is reused is a hash of, among other things, its service.
@@ -7,6 +7,8 @@ An invocation of another service is reported exactly like one that does not exis
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import grpc
 
@@ -38,7 +40,11 @@ class _Holder(RequestHolder):
 class ServiceCheck(Request):
     """Holds a client's request until its invocation is known to belong to one of the caller's services."""
 
-    def __init__(self, router: Router, held: Request, caller: Caller) -> None:
+    def __init__(
+        self, router: Router, held: Request, caller: Caller, check: Callable[[str], None] | None = None
+    ) -> None:
+        """``check`` gets the name of the service, and may raise IngressError."""
+        self._check = check
         self._router = router
         self._held = held
         self._caller = caller
@@ -56,9 +62,16 @@ class ServiceCheck(Request):
     def answered(self, answer: Answer) -> None:
         if isinstance(answer, Refused) and answer.code != grpc.StatusCode.NOT_FOUND.value[0]:
             self._refuse(ingress_error.from_log(LogError(answer.message)))
-        elif not (isinstance(answer, Administered) and self._caller.covers(_service(answer))):
-            self._refuse(ingress_error.not_found(self._held.id))
-        elif self._is_holding:
+            return
+        service = _service(answer) if isinstance(answer, Administered) else None
+        try:
+            if self._caller.services is not None and (service is None or not self._caller.covers(service)):
+                raise ingress_error.not_found(self._held.id)
+            if service is not None and self._check is not None:
+                self._check(service)
+        except IngressError as error:
+            self._refuse(error)
+        if self._is_holding:
             self._held.holder = None
             self._router.ask(self._held)
 

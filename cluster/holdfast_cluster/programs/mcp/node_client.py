@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 from holdfast import codec as codecs
+from holdfast._calls.error_texts import make_readable, readable
 from holdfast._client.credentials import Credentials, in_namespace, named_namespace
 from holdfast._client.ingress import NOT_FOUND, RETRY_SECONDS_MAX, IngressConnection
 from holdfast.codec import Codec, CodecFailed
@@ -79,8 +80,15 @@ class NodeClient(IngressConnection):
             raise CodecFailed("the data is encoded, but this gateway was started without --codec")
         return value
 
+    def readable(self, message: str) -> str:
+        """Decode an error's message if it is encoded."""
+        return message if self.codec is None else readable(self.codec, message)
+
     async def _read(self, method: str, request: Any) -> Any:
-        return await self._administer(method, request, safe_to_repeat=True)
+        response = await self._administer(method, request, safe_to_repeat=True)
+        if self.codec is not None:
+            make_readable(self.codec, response)
+        return response
 
     async def send(self, request: ingress.SendRequest) -> ingress.SendResponse:
         return await self._in_time(super().send(request))

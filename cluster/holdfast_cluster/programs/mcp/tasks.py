@@ -160,7 +160,7 @@ class Tasks:
 
     def result_of(self, task: Task, response: ingress.InvokeResponse) -> mcp.CallToolResult:
         if response.WhichOneof("result") == "failure":
-            return tool_error(f"{response.failure.message} (error {response.failure.code})")
+            return tool_error(f"{self.node.readable(response.failure.message)} (error {response.failure.code})")
         return task.record.output.result(self.node.decode(response.value), task.invocation_id)
 
     async def answer(self, question: Question, response: mcp.ElicitResult) -> None:

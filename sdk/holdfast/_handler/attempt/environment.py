@@ -22,7 +22,7 @@ from holdfast._handler.runners.clock import NodeClock, monotonic_ms
 from holdfast._handler.runners.time_slices import TimeSlices
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
-from holdfast.codec import Codec
+from holdfast.codec import PLAINTEXT, Codec
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +64,8 @@ class AttemptEnvironment:
     """The id of the thread that runs `loop`."""
 
     def __post_init__(self) -> None:
+        if self.codec is PLAINTEXT:  # Settings may be shared with a client.
+            object.__setattr__(self, "codec", None)
         object.__setattr__(self, "held", HeldCommands(self.loop))
         object.__setattr__(self, "slices", TimeSlices(self.loop, self.monotonic_ms))
         object.__setattr__(self, "clock", NodeClock(self.monotonic_ms))

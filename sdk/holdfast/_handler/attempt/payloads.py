@@ -3,7 +3,8 @@
 Inside the attempt all values are plaintext, so replay compares plaintext. This costs an extra parse of each frame, and
 is only used when a codec is configured.
 
-The output and emitted items are encoded only if the caller used the codec too (`CODED_HEADER`), or is a schedule.
+The output, its failure and emitted items are encoded only if the caller used the codec too (`CODED_HEADER`), or is a
+schedule.
 
 A codec may enlarge a value beyond its limit. Large values are therefore encoded where they are made, where the handler
 can still be told.
@@ -12,20 +13,24 @@ can still be told.
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop, run_coroutine_threadsafe
-from base64 import b64decode, b64encode
 from collections.abc import Callable
 from threading import get_ident
 from typing import Any
 
 from google.protobuf.message import Message
 
-from holdfast._calls.wire import EXCEPTION_KEY, utf8_safe
+from holdfast._calls.error_texts import class_of_trace, frames_and_classes
+from holdfast._calls.wire import utf8_safe
+from holdfast._handler.attempt.coded_errors import CodedErrors
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import CODED_ERROR_RULES
 from holdfast._handler.journal.size import UNMEASURED_BYTES_MAX
 from holdfast.codec import CODED_HEADER, Codec, CodecFailed, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events
-from holdfast_proto.features.gathering import Item, pack, unpack_items, unpack_results
+from holdfast_proto.features.endings import FAILURE_HEADER
+from holdfast_proto.features.gathering import Item, ItemResult, pack, unpack_items, unpack_results
 from holdfast_proto.features.workflow_messages import START_HEADER, start_body, start_text
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
 from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, TRAITS, WITH_HEADERS
@@ -41,6 +46,13 @@ _PAYLOADS: dict[int, str] = {
     MessageType.PROPOSE_RUN_COMPLETION: _VALUE,
 }
 """By frame type, the field that carries the user's data, as a `Value`, as bytes or as repeated bytes."""
+_FAILURES: dict[int, str] = {
+    code: field.name
+    for code, kind in COMMAND_MESSAGES.items()
+    for field in kind.DESCRIPTOR.fields
+    if field.message_type is pb.Failure.DESCRIPTOR
+}
+"""By the type of a command, the field that carries a failure in place of the value."""
 
 Convert = Callable[[Codec, bytes], bytes]
 
@@ -48,11 +60,24 @@ Convert = Callable[[Codec, bytes], bytes]
 class AttemptPayloads:
     """Decodes the incoming frames of one attempt, and encodes its outgoing frames."""
 
-    __slots__ = ("_ahead", "_codec", "_coded_items", "_encodes_output", "_is_batch", "_loop", "_output", "_thread")
+    __slots__ = (
+        "_ahead",
+        "_codec",
+        "_coded_items",
+        "_encodes_output",
+        "_errors",
+        "_is_batch",
+        "_journal",
+        "_loop",
+        "_output",
+        "_thread",
+    )
 
-    def __init__(self, codec: Codec, is_batch: bool, loop: AbstractEventLoop, thread: int) -> None:
+    def __init__(self, codec: Codec, is_batch: bool, loop: AbstractEventLoop, thread: int, journal: Journal) -> None:
         """The codec is called only on ``loop``, which runs in the thread with the id ``thread``."""
         self._codec = codec
+        self._errors = CodedErrors(codec)
+        self._journal = journal
         self._loop = loop
         self._thread = thread
         self._is_batch = is_batch
@@ -77,10 +102,10 @@ class AttemptPayloads:
                 if not notification.HasField("update"):
                     raise
                 notification.failure.message = utf8_safe(str(error))  # The run rejects it, and goes on.
-            if code == MessageType.RUN_COMPLETION:
-                for item in notification.failure.metadata:
-                    if item.key == EXCEPTION_KEY and not item.value.startswith("{"):  # Plaintext is a JSON object.
-                        item.value = decode(codec, b64decode(item.value)).decode()
+            if notification.HasField("failure"):
+                self._errors.decode_failure(notification.failure)
+                if code == MessageType.RUN_COMPLETION:
+                    self._errors.decode_exception(notification.failure)
             return notification.SerializeToString()
         if code == MessageType.LIST_ITEMS:
             items = ep.ListItems.FromString(body)
@@ -97,6 +122,12 @@ class AttemptPayloads:
             return body
         message = COMMAND_MESSAGES[code].FromString(body)
         _convert(message, _PAYLOADS[code], codec, decode)
+        if code in _FAILURES and message.HasField(_FAILURES[code]):
+            self._errors.decode_failure(getattr(message, _FAILURES[code]))
+        if isinstance(message, pb.InputCommandMessage):
+            for header in message.headers:
+                if header.key == FAILURE_HEADER:
+                    header.value = self._errors.decoded_report(header.value)
         if self._is_batch:
             self._decode_batch(message)
         if code in WITH_HEADERS or code == MessageType.INPUT:
@@ -189,14 +220,16 @@ class AttemptPayloads:
             checkpoint = ep.Checkpoint.FromString(frame[HEADER_BYTES:])
             checkpoint.input = encode(self._codec, checkpoint.input)
             return encode_frame(code, checkpoint.SerializeToString())
+        if self._journal.rules >= CODED_ERROR_RULES:
+            frame = self._with_encoded_errors(code, frame, flags)
         if code not in _PAYLOADS or (code == MessageType.OUTPUT and not self._encodes_output):
             return frame
         kind = pb.ProposeRunCompletionMessage if code == MessageType.PROPOSE_RUN_COMPLETION else COMMAND_MESSAGES[code]
         message = kind.FromString(frame[HEADER_BYTES:])
         if isinstance(message, pb.ProposeRunCompletionMessage) and message.HasField("failure"):
-            for item in message.failure.metadata:
-                if item.key == EXCEPTION_KEY:
-                    item.value = b64encode(encode(self._codec, item.value.encode())).decode()
+            self._errors.encode_exception(message.failure)
+            if self._journal.rules >= CODED_ERROR_RULES:
+                self._errors.encode_step_failure(message)
             return encode_frame(code, message.SerializeToString(), flags)
         if isinstance(message, pb.AnswerUpdateCommandMessage) and message.plaintext:
             return frame
@@ -207,6 +240,32 @@ class AttemptPayloads:
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages
             headers.add(key=CODED_HEADER, value="1")
         return encode_frame(code, message.SerializeToString(), flags)
+
+    def _with_encoded_errors(self, code: int, frame: bytes, flags: int) -> bytes:
+        """Return the frame with the error of an attempt, of a step's execution or in a command encoded."""
+        if code == MessageType.ERROR:
+            return encode_frame(code, self._encoded_error(frame[HEADER_BYTES:]), flags)
+        if code == MessageType.STEP_REPORT:
+            report = ep.StepReport.FromString(frame[HEADER_BYTES:])
+            report.error = report.error and self._encoded_error(report.error)
+            return encode_frame(code, report.SerializeToString(), flags)
+        if code not in _FAILURES:
+            return frame
+        command: Any = COMMAND_MESSAGES[code].FromString(frame[HEADER_BYTES:])
+        if not command.HasField(_FAILURES[code]) or getattr(command, "plaintext", False):
+            return frame
+        extra = pb.IssuedAt.FromString(frame[HEADER_BYTES:])
+        command.DiscardUnknownFields()
+        extra.DiscardUnknownFields()
+        extra.stacktrace = frames_and_classes(extra.stacktrace)
+        if code != MessageType.OUTPUT or self._encodes_output:
+            self._errors.encode_failure(getattr(command, _FAILURES[code]), class_of_trace(extra.stacktrace))
+        return encode_frame(code, command.SerializeToString() + extra.SerializeToString(), flags)
+
+    def _encoded_error(self, body: bytes) -> bytes:
+        error = pb.ErrorMessage.FromString(body)
+        self._errors.encode_attempt_error(error)
+        return error.SerializeToString()
 
     def _decode_batch(self, message: Message) -> None:
         if isinstance(message, pb.InputCommandMessage) and (batch := unpack_items(message.value.content)):
@@ -224,10 +283,17 @@ class AttemptPayloads:
         if results is None or self._coded_items is None or len(results) != len(self._coded_items):
             return False
         output.value.content = pack([
-            convert(self._codec, result) if is_coded and isinstance(result, bytes) else result
+            self._converted_result(result, convert) if is_coded else result
             for result, is_coded in zip(results, self._coded_items, strict=True)
         ])  # fmt: skip
         return True
+
+    def _converted_result(self, result: ItemResult, convert: Convert) -> ItemResult:
+        if isinstance(result, bytes):
+            return convert(self._codec, result)
+        if convert is decode:
+            return self._errors.decoded_item(result)
+        return self._errors.encoded_item(result) if self._journal.rules >= CODED_ERROR_RULES else result
 
 
 def _decoded_if_possible(codec: Codec, item: bytes) -> bytes:

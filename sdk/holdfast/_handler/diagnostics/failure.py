@@ -37,7 +37,7 @@ from holdfast.errors import (
     text_of,
 )
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.features.workers import NEWER_FIELD
+from holdfast_proto.features.workers import JOURNAL_MISMATCH, NEWER_FIELD
 from holdfast_proto.journal.framing import MessageType
 from holdfast_proto.journal.stack_traces import shorten_trace
 from holdfast_proto.notation.quantity import BadQuantity
@@ -47,7 +47,6 @@ logger = SdkLogger()
 
 TIMED_OUT = 504
 FAILED = 500
-JOURNAL_MISMATCH = 570
 MESSAGE_CHARACTERS_MAX = 8_192
 SHOWN_CHARACTERS_MAX = 300
 """Longest error text in a one-line log entry."""

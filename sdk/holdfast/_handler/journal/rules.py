@@ -90,6 +90,8 @@ GIVING_UP_RULES = 6
 """Cancelling the future of a call cancels the callee, and cancelling that of a step interrupts its coroutine."""
 VALIDATION_RULES = 6
 """An update that has to wait for its turn meets its validator before that too; see `features.updates`."""
+CODED_ERROR_RULES = 6
+"""A codec also encodes the messages of errors; see `attempt.coded_errors`."""
 CURRENT_RULES = 6
 
 

@@ -278,7 +278,7 @@ async def test_codec_hides_the_attributes_from_nodes(codec):
         assert await engine.call(target)
         disk = engine._driver.disk
         stored = b"".join(disk.content(path) for path in disk.paths())
-    assert b"refused" in stored
+    assert (b"refused" in stored) == (codec is None)
     assert (b"attack at dawn" in stored) == (codec is None)
 
 

@@ -19,6 +19,7 @@ from holdfast import (
     WorkflowContext,
     WorkflowSharedContext,
 )
+from holdfast.codec import PLAINTEXT
 from holdfast.testing import Engine
 from holdfast.testing._driver import EngineConnection
 from holdfast_partition_processor.model import tables as t
@@ -74,9 +75,9 @@ async def test_stored_values_are_encoded_and_handlers_see_plaintext() -> None:
         assert SECRET.encode() not in stored
 
 
-async def test_callers_without_a_codec_are_answered_in_plain_text() -> None:
+async def test_callers_that_choose_plain_text_are_answered_in_plain_text() -> None:
     async with Engine([orders, book, plan], codec=Scrambled()) as engine:
-        plain = Client(connection=EngineConnection(engine._driver))
+        plain = Client(connection=EngineConnection(engine._driver), codec=PLAINTEXT)
         assert await plain.call(note["today"], "hello") == ["hello"]
         assert await engine.call(note["today"], "there") == ["hello", "there"]
 

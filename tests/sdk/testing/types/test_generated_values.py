@@ -247,7 +247,7 @@ async def test_a_run_that_lacks_its_generated_values_pauses_until_it_needs_none(
         request = admin_pb2.ListInvocationsRequest()
         listed = await engine._connection.administer("ListInvocations", request, safe_to_repeat=True)
         [paused] = (each for each in listed.invocations if each.id != sent.id)
-        assert "too large to be carried over" in str(detail_of(engine, paused.id))
+        assert "too large to be carried over" in paused.last_failure
         await engine.deploy([sold_out_shop(Basket, seen)], take_over=True)
         submit(engine, ResumeInvocation, paused.id)
         await engine.settle()

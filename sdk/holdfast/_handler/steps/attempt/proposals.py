@@ -35,7 +35,7 @@ from holdfast_proto.version import FINISH_UPGRADE
 logger = SdkLogger()
 _REMEDY = " Return a value that fits the declared type, such as a dataclass or an id."
 _RECORD_GROWTH = 3
-"""How many times its size a codec and base64 may add to the record of an exception."""
+"""How many times its size a codec and base64 may add to an error, or to the record of an exception."""
 _warned: set[tuple[str, str]] = set()
 """The functions whose placeholders were announced."""
 
@@ -104,6 +104,8 @@ def _failure_frame(step: Step, failure: TerminalError, raised: BaseException | N
     A failure whose metadata is too large is replaced with a 413."""
     proposal = pb.ProposeRunCompletionMessage(result_completion_id=step.completion_id, failure=wire.to_failure(failure))
     room = frame_bytes_max - PROPOSAL_OVERHEAD_BYTES
+    if step.invocation.has_codec:
+        room -= _RECORD_GROWTH * proposal.ByteSize()
     if raised is not None:
         records = list(exception_metadata(step.policy.raises, raised, failure))
         proposal.failure.metadata.extend(records)

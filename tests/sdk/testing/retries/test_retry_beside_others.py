@@ -283,6 +283,43 @@ def test_a_retry_waits_while_a_thread_that_its_step_has_started_is_alive(house, 
     assert house.run(body, seconds=200) == [(100, 2)]
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_retry_waits_for_a_job_of_an_older_pool_that_holds_a_part_of_shared_data(house, is_async) -> None:
+    may_drain, has_failed = threading.Event(), threading.Event()
+
+    def drain(rows: list[int]) -> None:
+        may_drain.wait(WAIT_SECONDS)
+        rows.clear()
+
+    def finish() -> None:
+        may_drain.set()
+        pool.submit(int).result(WAIT_SECONDS)
+
+    async def watch(job: object) -> None:
+        has_failed.wait(0 if is_async else WAIT_SECONDS)
+        await asyncio.sleep(100)
+        finish()
+
+    def send(job: dict[str, list[int]]) -> None:
+        if step_attempt() == 1:
+            pool.submit(drain, job["rows"])
+            has_failed.set()
+            raise ConnectionError
+        finish()
+        house.ledger.append(len(job["rows"]))
+
+    async def send_on_the_loop(job: dict[str, list[int]]) -> None:
+        send(job)
+
+    async def body(ctx: Context) -> None:
+        job = {"rows": [1, 2]}
+        await asyncio.gather(ctx.run(send_on_the_loop if is_async else send, job), ctx.run(watch, job))
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result(WAIT_SECONDS)
+        assert house.run(body, seconds=200) == [2]
+
+
 def test_an_idle_pool_delays_no_retry_beside_a_keep_alive_step(house) -> None:
     async def send(amounts: list[int]) -> None:
         pool.submit(int).result(WAIT_SECONDS)

@@ -5,9 +5,10 @@ counts only in these cases:
 
 * the execution has awaited it, and it still runs;
 * it is a task of the execution, and its variables lead to the step's data;
+* the step has passed it to a thread pool, and its function or its arguments lead there;
 * it is a thread that is younger than the step, and its function, its arguments or its attributes lead there;
 * the data has gained a reference, as in `snapshot`, while such a task or any thread of the application exists. That
-  finds the jobs of a pool, but only for the parts that no other step holds.
+  finds what the step has put into a queue, but only for the parts that no other step holds.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from holdfast._handler.attempt.invocation import CURRENT
 from holdfast._handler.sameness.reach import reached_from
 from holdfast._handler.steps.attempt.retry_arguments import RetryArguments, agent_data_of
 from holdfast._handler.steps.model.step import Step
+from holdfast._handler.steps.process.awaited_threads import pool_jobs_of
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_proto.system.asyncio_internals import context_of
 
@@ -59,7 +61,7 @@ class LeftoverWork:
         abandoned, invocation_id, steps = self._executor.abandoned, step.invocation.id, (step.completion_id,)
         if abandoned.awaitable_jobs(invocation_id, steps) or (tasks := self._tasks_of(step)) is None:
             return arguments.name_of_data(step)
-        reached = self._ids_from(task.get_coro() for task in tasks)
+        reached = self._ids_from([*(it.get_coro() for it in tasks), *pool_jobs_of(step.invocation, step.completion_id)])
         if abandoned.has_any(invocation_id, steps):  # The retry has already waited for that thread in vain.
             return self._name_among(step, [reached])
         if name := self._name_among(step, [reached, *self._reached_by_threads(watched.threads)]):

@@ -70,6 +70,8 @@ LEFT_CALLS: WeakSet[Future[Any]] = WeakSet()
 """The calls in the application's executors that their steps no longer await."""
 _SUBMITTED: WeakSet[Future[Any]] = WeakSet()
 """The calls that steps have passed to thread pools, until they are followed."""
+_POOL_JOBS: dict[Future[Any], tuple[Invocation, int, object]] = {}
+"""The unfinished calls that steps have passed to thread pools, each with its step, its function and its arguments."""
 _DEPTH: ContextVar[int] = ContextVar("holdfast_thread_depth", default=0)
 """The number of awaited threads that have led to this code, and may be waiting for it."""
 _thread_state = local()
@@ -157,10 +159,19 @@ def _follow_submitted_calls() -> None:
         call = submit(executor, *args, **kwargs)
         if _step_pool() is not None:
             _SUBMITTED.add(call)
+        invocation, _, step = CURRENT.get()
+        if invocation is not None and step:
+            _POOL_JOBS[call] = invocation, step, (args, kwargs)
+            call.add_done_callback(_POOL_JOBS.pop)
         return call
 
     ThreadPoolExecutor.submit = submit_and_note  # type: ignore[method-assign,assignment]
     watch_wrapped_futures(_follow_wrapped_call)
+
+
+def pool_jobs_of(invocation: Invocation, step: int) -> list[object]:
+    """Return the functions and arguments of the unfinished calls that a step has passed to thread pools."""
+    return [work for owner, number, work in _POOL_JOBS.copy().values() if owner is invocation and number == step]
 
 
 def _follow_wrapped_call(call: Future[Any], awaited: asyncio.Future[Any]) -> None:

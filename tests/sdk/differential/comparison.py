@@ -93,8 +93,8 @@ def comparable_events(trace: Trace) -> set[tuple[int, str]]:
 def overtakers(expected: Trace, actual: Trace) -> list[str]:
     """Return the steps that begin after another's ``finally`` on asyncio, and before its end on Holdfast.
 
-    Events at different times need no such check. Callees are left out, as a deliberate difference: a call does not wait
-    for an interrupted step, and nothing waits for a callee that was given up."""
+    Events at different times need no such check. Callees are left out, as a deliberate difference: nothing waits for a
+    callee that was given up."""
     places = {event: place for place, event in enumerate(actual.events)}
     events = [event for event in expected.events if event in places and not _work_of(event).endswith(OF_CALLEE)]
     return [

@@ -71,6 +71,7 @@ class Outgoing(msgspec.Struct, eq=False):
     _journal: Journal
     _payloads: AttemptPayloads | None
     _held: list[bytes] = []  # commands that wait for the result of a step
+    _deferred: list[bytes] | None = None  # later commands, which wait for the end of steps; see `left_steps`
     has_sent: bool = False
     """Whether the node has received anything to store."""
     emitter: Emitter | None = None
@@ -102,6 +103,29 @@ class Outgoing(msgspec.Struct, eq=False):
                 attempt.codec_failed(error)
                 return
         self.sink.send(frames)
+
+    def send_commands(self) -> None:
+        """Send the journal's new commands, unless earlier ones are deferred."""
+        if self._deferred is not None:
+            self._deferred += self._journal.take_outgoing()
+        elif self._journal.out:
+            self.send_frames(self._journal.take_outgoing())
+
+    def defer_commands(self, first: bytes) -> None:
+        """Send the journal's new commands before this frame. It and all later ones wait for `send_deferred`."""
+        frames = self._journal.take_outgoing()
+        if self._deferred is not None:
+            self._deferred += frames
+            return
+        index = next(index for index, frame in enumerate(frames) if frame is first)
+        self._deferred = frames[index:]
+        if index:
+            self.send_frames(frames[:index])
+
+    def send_deferred(self) -> None:
+        frames, self._deferred = self._deferred, None
+        if frames:
+            self.send_frames(frames)
 
     def send_cleanup(self, frames: list[bytes]) -> None:
         """Like `send_frames`, for frames without values that are sent even after the codec has failed."""
@@ -208,6 +232,8 @@ class Outgoing(msgspec.Struct, eq=False):
     def take_unsent(self) -> list[bytes]:
         """Take the commands and the items that have yet to be sent."""
         frames = self._journal.take_outgoing()
+        if self._deferred is not None:
+            frames, self._deferred = self._deferred + frames, None
         if self.emitter is not None:
             frames += self.emitter.take()
         if self._held:

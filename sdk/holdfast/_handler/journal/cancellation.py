@@ -20,6 +20,8 @@ from holdfast.errors import Cancelled
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import SIGNAL_CANCEL
 
+OnHandler = Callable[[CodeType, int, BaseException], None]
+
 
 class CancelGate(Protocol):
     """Delays the invocation's cancellation while work runs that must not be interrupted: the commit of a saga."""
@@ -109,14 +111,15 @@ class Cancellation(msgspec.Struct, eq=False):
     refused_references: set[bytes] | None = None
     """The digits of each ``ctx.uuid()`` that a refused step or call was passed, for the marks of their undos."""
     guard: Callable[[], None] | None = None
-    """Set once one has been raised. It raises again unless the running code is cleanup; see `cleanup_only`."""
-    on_handler: Callable[[CodeType, int, BaseException], None] | None = None
-    """Set with it. Called before such an error enters the exception handler at an offset of some code."""
+    """Once one has been raised, this raises again unless the running code is cleanup; see `cleanup_only`. Before that,
+    `failed_gathers` may set it."""
+    on_handler: OnHandler | None = None
+    """Set once one has been raised. Called before such an error enters the handler at an offset of some code."""
     has_refused_work: bool = False
     """Whether it has done so to code that had caught the cancellation. The handler must not succeed then."""
     _latest: pb.Notification | None = None
 
-    def set_guard(self, guard: Callable[[], None], on_handler: Callable[[CodeType, int, BaseException], None]) -> None:
+    def set_guard(self, guard: Callable[[], None], on_handler: OnHandler | None) -> None:
         self.guard, self.on_handler = guard, on_handler
 
     def check_work(self) -> None:
@@ -165,7 +168,7 @@ class Cancellation(msgspec.Struct, eq=False):
 
     def close(self) -> None:
         """Drop the gate, the stop and the guard, which refer to the journal."""
-        if self.gate is not None or self.delivered:  # Writing a struct's field is slow.
+        if self.gate is not None or self.delivered or self.guard is not None:  # Writing a struct's field is slow.
             self.gate = self.stop = self.guard = self.on_handler = None
 
     @property

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -15,6 +15,14 @@ GIVEN_UP_MAX = 100
 """Most given-up steps that one command marks, so that it keeps room for its value. Later commands mark the rest."""
 
 
+class Follower(NamedTuple):
+    """A call or a send whose command is not sent yet, and must not overtake the steps that the handler has left."""
+
+    frame: bytes
+    command_index: int
+    handling: int  # a `Handling`
+
+
 class Completions(msgspec.Struct, eq=False):
     """Hands each result to the waiter with its completion id. Only its own methods change it."""
 
@@ -25,7 +33,9 @@ class Completions(msgspec.Struct, eq=False):
     given_up: list[int] = []
     """The steps whose futures were cancelled, and that no command has marked yet. The futures append to it."""
     left: set[int] | None = None
-    """The steps that the handler has left since the attempt last looked; see `left_steps`."""
+    """The steps that the handler has left since the attempt last looked; None until it leaves one. See `left_steps`."""
+    followers: list[Follower] | None = None
+    """The new calls and sends since then, if it has ever left one."""
     _idle_timers: tuple[int, ...] = ()  # What `report_idle_timers` last told the node.
     _list_items: dict[int, list[bytes]] | None = None  # By the completion id of their read.
 
@@ -73,8 +83,17 @@ class Completions(msgspec.Struct, eq=False):
         self.left.add(step)
 
     def take_left(self) -> set[int]:
-        left, self.left = self.left, None
+        left, self.left = self.left, set()
         return left or set()
+
+    def follow(self, follower: Follower) -> None:
+        if self.followers is None:
+            self.followers = []
+        self.followers.append(follower)
+
+    def take_followers(self) -> list[Follower]:
+        followers, self.followers = self.followers, None
+        return followers or []
 
     def take_given_up(self) -> bytes:
         """Return the mark that tells a reset which steps a replay would not start."""

@@ -11,11 +11,12 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from traceback import walk_tb
 from types import AsyncGeneratorType, CodeType, FrameType
 from typing import Any, NamedTuple
 
 from holdfast._handler.diagnostics.location import OWNERS
-from holdfast._handler.runners.control_flow import catching_lines, handler_lines, raising_lines
+from holdfast._handler.runners.control_flow import catching_lines, handler_lines, may_catch, raising_lines
 
 _EXITS = ("__exit__", "__aexit__")
 _FRAMEWORKS = ("anyio", "pydantic_ai", "pydantic_graph")
@@ -92,6 +93,28 @@ def is_handling(frames: Sequence[FrameType]) -> bool:
 def is_leaving(frames: Sequence[FrameType]) -> bool:
     """Like `is_handling`, and also true of a task group's exit, which waits for the cleanup of its tasks."""
     return is_handling(frames) or any(map(_is_exit_of_framework, frames))
+
+
+def leaves_frames(error: BaseException, frames: Sequence[FrameType]) -> bool:
+    """Return whether the error is handled in one of these frames, outermost first, and none of them can catch it."""
+    trace = error.__traceback__
+    if trace is None or trace.tb_frame not in frames:
+        return False
+    outer = [(frame, frame.f_lasti) for frame in frames[: frames.index(trace.tb_frame)]]
+    return not any(
+        may_catch(frame.f_code, offset)
+        for frame, offset in [*outer, (trace.tb_frame, trace.tb_lasti)]
+        if OWNERS[frame.f_code.co_filename] is not None and _package_of(frame) != "contextlib"
+    )
+
+
+def interrupted_cleanup(error: BaseException) -> str:
+    """Return the place of the user's ``finally`` block or exit in which the error was raised, or else ""."""
+    for frame, line in reversed([*walk_tb(error.__traceback__)]):
+        code = frame.f_code
+        if OWNERS[code.co_filename] and (code.co_name in _EXITS or line in handler_lines(code, only_finally=True)):
+            return f"{code.co_filename}:{line}, in {code.co_name}"
+    return ""
 
 
 def _is_exit_of_sdk(frame: FrameType) -> bool:

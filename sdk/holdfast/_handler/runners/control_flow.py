@@ -145,6 +145,14 @@ def clause_entries(code: CodeType, offset: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=1_024)
+def may_catch(code: CodeType, offset: int) -> bool:
+    """Return whether an error here may enter an ``except`` clause that does not raise."""
+    found = _Handlers(code)
+    handlers = (found.entries[entry] for entry in found.entries_around(offset))
+    return any(any(found.clauses(each, ())) and not found.lines({each}) <= raising_lines(code) for each in handlers)
+
+
+@lru_cache(maxsize=1_024)
 def cleans_up(code: CodeType, offset: int) -> bool:
     """Return whether a CancelledError at this wait would enter ``finally`` or ``except``. A ``with`` does not count."""
     found = _Handlers(code)

@@ -6,8 +6,12 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import STOP_RULES
+from holdfast._handler.runners.cleanup_code import interrupted_cleanup
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.runner import Outcome
+from holdfast._sdk_logger import SdkLogger
+
+logger = SdkLogger()
 
 
 def is_retried(outcome: Outcome, journal: Journal) -> bool:
@@ -43,3 +47,16 @@ def as_cancelled(outcome: Outcome, journal: Journal) -> Outcome:
     cancelled = journal.cancellation.error().with_traceback(getattr(outcome.error, "__traceback__", None))
     cancelled.__cause__ = outcome.error
     return Outcome(error=cancelled)
+
+
+def warn_of_interrupted_cleanup(cancelled: BaseException, invocation: Invocation) -> None:
+    """Such cleanup has waited for work that the cancellation has stopped. Going on as if that work had succeeded would
+    be worse: it might delete a file whose upload was stopped."""
+    if not invocation.replaying and (place := interrupted_cleanup(cancelled)):
+        logger.warning(
+            "%s is cancelled, and skips the rest of its cleanup from %s: if that waits for a background task, put the "
+            "task under asyncio.shield",
+            invocation.path,
+            place,
+            extra={"holdfast": (invocation, True)},
+        )

@@ -1,7 +1,8 @@
-"""What the handler is dealing with when it issues a step, which decides whom that step waits for; see `left_steps`."""
+"""What the handler is dealing with when it issues work, which decides whom that work waits for; see `left_steps`."""
 
 from __future__ import annotations
 
+import sys
 from contextvars import ContextVar
 from enum import IntEnum, auto
 
@@ -18,6 +19,16 @@ class Handling(IntEnum):
 
 TASK_HANDLING: ContextVar[Handling] = ContextVar("holdfast_task_handling", default=Handling.NOTHING)
 """What the cleanup that has created the running task was dealing with."""
+
+
+def present_handling(outer_error: BaseException | None, *, is_cleanup: bool) -> Handling:
+    """``outer_error`` is what was being handled when the handler's code was entered."""
+    handled = sys.exception()
+    return (
+        TASK_HANDLING.get()
+        if handled is None or handled is outer_error
+        else handling_of(handled, is_cleanup=is_cleanup)
+    )
 
 
 def handling_of(error: BaseException, *, is_cleanup: bool) -> Handling:

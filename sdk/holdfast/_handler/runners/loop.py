@@ -53,7 +53,6 @@ from holdfast_proto.system.asyncio_internals import (
     set_running_loop,
     shielded_future,
     sleeping_future,
-    watch_failed_gathers,
 )
 
 if TYPE_CHECKING:
@@ -138,7 +137,7 @@ class InvocationLoop(CustomLoop):
         self.cleanups: Cleanups | None = None
         """None until an adapter adds one, or the handler starts a generator."""
         self.on_task: Callable[[DurableTask[Any], DurableTask[Any]], None] | None = None
-        """Called with each new task and its creator, once a cancellation has been raised."""
+        """Called with each new task and its creator, once `Cancellation.guard` is set."""
         self._thread = get_ident()
         self._closed = False
         self._reports_errors = True
@@ -342,7 +341,7 @@ class InvocationLoop(CustomLoop):
         **options: Any,
     ) -> asyncio.Task[T]:
         creator = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
-        if creator.f_code.co_name in ("_ensure_future", "ensure_future"):
+        if is_ensured := creator.f_code.co_name in ("_ensure_future", "ensure_future"):
             _check_order(creator)
         if isinstance(coro, asyncio.Future):  # create_task(ctx.run(f))
             if isinstance(coro, SignalFuture) and coro.source is not None:
@@ -361,6 +360,8 @@ class InvocationLoop(CustomLoop):
             steps, loop=self, name=str(name) if name else f"task-{number}", context=context, **options
         )
         task.number = task.serial = number
+        if is_ensured and creator.f_back is not None and creator.f_back.f_code is asyncio.gather.__code__:
+            task.is_of_gather = True
         parent = asyncio.current_task(self) or self._main
         if isinstance(parent, DurableTask):
             task.path, self.has_created_tasks = parent.next_child_path(), True
@@ -436,9 +437,6 @@ class InvocationLoop(CustomLoop):
             coroutine: Any = self._main.get_coro()
             return await_location(coroutine)
         return caller()
-
-
-watch_failed_gathers(InvocationLoop, InvocationLoop.note_left)
 
 
 def enter_handlers(checks: Checks) -> Any:

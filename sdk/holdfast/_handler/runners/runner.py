@@ -57,6 +57,8 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     """That cleanup, if it would be one without a cancellation."""
     is_stopping = False
     """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
+    is_of_failing_run = False
+    """Whether the cleanup of its run has begun, which must fail; see `failed_gathers`."""
     framework_run: FrameworkRun | None = None
     """The run that has issued it from one of its tasks."""
 

@@ -161,8 +161,10 @@ class DurableTask(asyncio.Task[T]):
     """Whether a shield kept the invocation's first cancellation from it or its creator, and no later one reached it."""
     is_cleanup = False
     """Whether cleanup has created it."""
+    is_of_gather = False
+    """Whether ``asyncio.gather`` has created it for a coroutine, so that the handler can't await it by itself."""
     is_told = False
-    """Whether that was raised in it, or in its creator before it was created."""
+    """Whether the cancellation was raised in it, or in its creator before it was created."""
     has_missed = False
     """Whether what it awaited has ignored that, so that it has gone on without the error."""
     follows_cancellation = False

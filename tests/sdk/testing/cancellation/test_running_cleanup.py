@@ -423,3 +423,26 @@ async def test_that_holds_for_a_read_that_is_under_way(replay):
     async with Engine([stock], replay=replay) as engine:
         assert await engine.call(count["van"]) == 10
     assert depot.cancellations
+
+
+@REPLAYS
+async def test_cleanup_that_awaits_a_stopped_upload_ends_there_and_says_so(replay, caplog):
+    service = Service("archive")
+
+    @service.handler
+    async def archive(ctx: Context) -> None:
+        upload = asyncio.create_task(ctx.run(unplug))
+        try:
+            await ctx.signal("closed", bool)
+        finally:
+            await upload
+            await ctx.run(note, "deleted the only copy")
+
+    async with Engine([service], replay=replay) as engine:
+        run = await engine.send(archive)
+        await until(lambda: depot.is_asked)
+        await run.cancel()
+        with pytest.raises(TerminalError):
+            await run.result()
+    assert depot.ledger == []
+    assert caplog.text.count("skips the rest of its cleanup from") == 1

@@ -43,8 +43,9 @@ def end_after_steps(attempt: Attempt, core: Core, context: Context, error: BaseE
         return
     steps = attempt.create_steps()
     attempt.phase = ending = Ending(attempt, steps, core=core, context=context, output=journal.take_output())
-    if frames := journal.take_outgoing():
-        attempt.out.send_frames(frames)
+    if followers := journal.completions.take_followers():  # They leave with the output at the latest.
+        attempt.out.defer_commands(followers[0].frame)
+    attempt.out.send_commands()
     steps.forget_failures()
     ending.stop_steps(spares_sagas=False)
     if leftovers:

@@ -28,6 +28,7 @@ from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.runner import Outcome
 from holdfast._handler.runners.thread_runner import ThreadRunner
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.attempt.left_steps import LeftSteps
 from holdfast._handler.steps.model.at_most_once import StartRefused, may_have_been_cut_off
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.model.wait_table import Event
@@ -179,17 +180,15 @@ class Running(Loaded):
         journal, runner, issuer, out = core.journal, core.runner, core.steps, attempt.out
         if journal.readings is not None:
             store_readings_first(journal, issuer.new_steps)
-        retries, left = None, journal.completions.left and journal.completions.take_left()
+        retries = None
         if attempt.steps is not None:
             # An epilogue, which runs once there is an outcome, lets steps end.
             if journal.cancellation.delivered and runner.outcome is None:
                 attempt.steps.stops.interrupt(journal.cancellation.cleanup_from, issuer.new_steps)
-            if left and runner.outcome is None:
-                attempt.steps.create_left().add(left)
-            if attempt.steps.left is not None and issuer.new_steps:
-                attempt.steps.left.hold_back(issuer.new_steps, core.clock)
-            if (retries := attempt.steps.retries) is not None:
-                suspension.limit_delay(attempt.steps, attempt.suspension)
+            retries = attempt.steps.retries
+        left = None if journal.completions.left is None else self._follow_left_steps()
+        if attempt.steps is not None and retries is not None:
+            suspension.limit_delay(attempt.steps, attempt.suspension)
         steps: list[Step] = []
         cut_off: tuple[Step, ...] = ()
         if issuer.new_steps and not (retries is not None and retries.must_replay):
@@ -204,6 +203,8 @@ class Running(Loaded):
                 else:
                     out.report_unbegun([step])
             issuer.new_steps = []
+        if left is not None:
+            steps = left.defer(steps, journal, core.clock)
         if steps:
             if journal.urgent or (has_adopted and journal.out):
                 out.send_frames(journal.take_outgoing())
@@ -215,6 +216,8 @@ class Running(Loaded):
             if journal.signals is not None and attempt.suspension is None and not runner.should_suspend:
                 frames += journal.signals.take_report()  # The node reads one piece faster than two.
             out.send_frames(frames)
+        if left is not None:
+            left.fail_idle()
         for step in cut_off:  # The cancellation's own step has begun, and keeps the attempt from suspending.
             if attempt.steps is not None:
                 attempt.steps.step_finished(step.with_outcome_of_earlier_execution(), None, StartRefused())
@@ -230,6 +233,13 @@ class Running(Loaded):
             out.send_notice(report)
         if self._thread_runner is not None and attempt.phase is self:
             self._offer_thread(self._thread_runner, core.environment.capacity)
+
+    def _follow_left_steps(self) -> LeftSteps:
+        core, left = self.core, self.attempt.create_steps().create_left()
+        if (numbers := core.journal.completions.take_left()) and core.runner.outcome is None:
+            left.add(numbers, core.steps.new_steps)
+        left.hold_back(core.steps.new_steps, core.clock)
+        return left
 
     def _offer_thread(self, runner: ThreadRunner, capacity: Capacity | None) -> None:
         attempt = self.attempt
@@ -324,7 +334,7 @@ class Running(Loaded):
             suspension.suspend(attempt)
         else:  # The running steps finish first, and the failures of the others are stored.
             attempt.suspension = SuspensionRequest(attempt.environment.monotonic_ms(), Event.REPLAY)
-            attempt.out.send_frames(attempt.journal.take_outgoing())
+            attempt.out.send_commands()
             if attempt.steps.adoption is not None:
                 attempt.steps.adoption.resume()
             attempt.phase.end_if_idle()
@@ -332,5 +342,5 @@ class Running(Loaded):
     def await_steps(self, failure: pb.ErrorMessage) -> None:
         attempt = self.attempt
         attempt.phase = Failing(attempt, attempt.create_steps(), failure=failure)
-        attempt.out.send_frames(attempt.journal.take_outgoing())
+        attempt.out.send_commands()
         self.core.close()

@@ -27,7 +27,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import ARGUMENT_RULES, PLACEHOLDER_RULES
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.framework_runs import FRAMEWORK_RUN
-from holdfast._handler.runners.handling import TASK_HANDLING, handling_of
+from holdfast._handler.runners.handling import present_handling
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.sameness.marks import arguments_field, identity_field
 from holdfast._handler.steps.model.at_most_once import decode_failure
@@ -192,10 +192,8 @@ class StepIssuer(msgspec.Struct, eq=False):
             number, kind, function, args, kwargs, variables, future, invocation, position, retry, policy, around, after,
             again, origin, new.durable_first, new.is_commit, new.is_interruptible,
         )  # fmt: skip
-        if (handled := sys.exception()) is not None and handled is not journal.outer_error:
-            step.note_handling(handling_of(handled, is_cleanup=cleanup is not None))
-        elif task:
-            step.note_handling(TASK_HANDLING.get())
+        if task or sys.exception() is not None:
+            step.note_handling(present_handling(journal.outer_error, is_cleanup=cleanup is not None))
         if again:
             step.restore_failures(*self.retried)
         self.new_steps.append(step)

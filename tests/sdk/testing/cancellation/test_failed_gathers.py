@@ -1,0 +1,315 @@
+"""The cleanup after a failed ``gather`` or task group comes after the other steps, whatever form either has."""
+
+import asyncio
+import threading
+from contextlib import asynccontextmanager
+
+import pytest
+
+from holdfast import Context, Limit, RetryPolicy, Service, TerminalError
+from holdfast._handler.journal import journal
+from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
+from holdfast._handler.steps.attempt.left_steps import LeftSteps
+from holdfast.testing import Engine, _driver
+from tests.sdk.testing.step_tools import pass_time
+from tests.waiting import until
+
+SECONDS_MAX = 20
+
+
+class Bank:
+    def __init__(self):
+        self.ledger, self.is_asked, self.answers = [], threading.Event(), threading.Event()
+        self.is_cleaning_up = False
+
+
+bank = Bank()
+banks = Service("banks")
+
+
+@pytest.fixture(autouse=True)
+def _new_bank(monkeypatch):
+    bank.__init__()
+    monkeypatch.setattr(_driver, "CLEANUP_SECONDS_MAX", 600)  # The engine's short limit would end each wait.
+    yield
+    bank.answers.set()
+
+
+async def note(what: str) -> None:
+    bank.ledger.append(what)
+
+
+def charge() -> None:
+    bank.is_asked.set()
+    bank.answers.wait(SECONDS_MAX)
+    bank.ledger.append("charged")
+
+
+async def decline() -> None:
+    await until(bank.is_asked.is_set)
+    raise TerminalError("declined")
+
+
+@banks.handler
+async def refunds(ctx: Context) -> None:
+    await ctx.run(note, "refunded")
+
+
+async def pay(ctx):
+    await ctx.run(charge)
+    await ctx.run(note, "charged again")
+
+
+async def pay_in_a_task(ctx):
+    await ctx.run(charge)
+    await asyncio.create_task(asyncio.wait_for(pay_by_call(ctx), 100))
+
+
+async def pay_by_call(ctx):
+    await asyncio.sleep(0)
+    await ctx.call(refunds)
+
+
+async def reserve(ctx):
+    await ctx.run(decline)
+
+
+async def gather_steps(ctx):
+    await asyncio.gather(ctx.run(charge), ctx.run(decline))
+
+
+async def gather_coroutines(ctx):
+    await asyncio.gather(pay(ctx), reserve(ctx))
+
+
+async def gather_nested(ctx):
+    async def inner():
+        await asyncio.gather(pay_in_a_task(ctx), reserve(ctx))
+
+    await asyncio.gather(inner(), asyncio.sleep(1_000))
+
+
+async def gather_failing_at_once(ctx):
+    async def check():
+        raise TerminalError("declined")
+
+    await asyncio.gather(ctx.run(charge), check())
+
+
+async def group(ctx):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(pay(ctx))
+        tasks.create_task(reserve(ctx))
+
+
+async def by_step(ctx):
+    await ctx.run(note, "refunded")
+
+
+async def by_task(ctx):
+    await asyncio.shield(by_step(ctx))
+
+
+async def by_call(ctx):
+    await ctx.call(refunds)
+
+
+async def by_send(ctx):
+    ctx.send(refunds)
+
+
+async def by_send_and_step(ctx):
+    ctx.send(refunds)
+    await ctx.run(asyncio.sleep, 0)
+
+
+async def in_finally(ctx, work, refund):
+    try:
+        await work(ctx)
+    finally:
+        bank.is_cleaning_up = True
+        await refund(ctx)
+
+
+async def in_clause(ctx, work, refund):
+    try:
+        await work(ctx)
+    except TerminalError as error:
+        bank.is_cleaning_up = True
+        await refund(ctx)
+        raise TerminalError("declined, and refunded") from error
+
+
+async def in_exit(ctx, work, refund):
+    @asynccontextmanager
+    async def refunding():
+        try:
+            yield
+        finally:
+            bank.is_cleaning_up = True
+            await refund(ctx)
+
+    async with refunding():
+        await work(ctx)
+
+
+def served(code):
+    service = Service("orders")
+    return [service, banks], service.handler(name="code")(code)
+
+
+async def answer_after_cleanup_could_have_run(engine):
+    await until(lambda: bank.is_cleaning_up and bank.is_asked.is_set())
+    await pass_time(engine, 2)
+    bank.answers.set()
+
+
+async def ledger_of(code, **options):
+    services, handler = served(code)
+    async with Engine(services, **options) as engine:
+        run = await engine.send(handler)
+        await answer_after_cleanup_could_have_run(engine)
+        with pytest.raises(TerminalError, match="declined"):
+            await run.result()
+        await engine.advance(1)
+    return bank.ledger
+
+
+@pytest.mark.parametrize(
+    ("work", "refund"),
+    [
+        (work, refund)
+        for work in (gather_steps, gather_coroutines, gather_nested, gather_failing_at_once, group)
+        for refund in (by_step, by_task, by_call, by_send, by_send_and_step)
+        if (work, refund) != (gather_failing_at_once, by_send)  # That handler never waits, so no step begins.
+    ],
+)
+async def test_the_refund_follows_the_charge_and_nothing_else_begins(work, refund):
+    async def code(ctx: Context) -> None:
+        await in_finally(ctx, work, refund)
+
+    assert await ledger_of(code) == ["charged", "refunded"]
+
+
+@pytest.mark.parametrize("cleanup", [in_clause, in_exit])
+async def test_each_kind_of_cleanup_stops_the_coroutines(cleanup):
+    async def code(ctx: Context) -> None:
+        await cleanup(ctx, gather_coroutines, by_step)
+
+    assert await ledger_of(code, replay="never") == ["charged", "refunded"]
+
+
+async def test_a_stopped_coroutine_cleans_up_but_takes_no_fallback():
+    async def refuse() -> None:
+        await asyncio.to_thread(charge)
+        raise ConnectionError
+
+    async def careful(ctx):
+        try:
+            await ctx.run(refuse)
+        except TerminalError:
+            await ctx.run(note, "fell back")
+        finally:
+            await ctx.run(note, "hung up")
+
+    async def refund(ctx):
+        await by_step(ctx)
+        await ctx.sleep(1)
+
+    async def code(ctx: Context) -> None:
+        await in_finally(ctx, lambda ctx: asyncio.gather(careful(ctx), reserve(ctx)), refund)
+
+    assert sorted(await ledger_of(code)) == ["charged", "hung up", "refunded"]
+
+
+async def test_neither_a_retry_nor_a_queued_step_begins_during_the_cleanup():
+    one = Limit(1)
+
+    async def flaky() -> None:
+        await note("tried")
+        raise ConnectionError
+
+    async def decline_later() -> None:
+        await until(lambda: bank.ledger)
+        await decline()
+
+    def work(ctx):
+        return asyncio.gather(
+            ctx.step(retry=RetryPolicy(initial_interval=1))(flaky),
+            ctx.step(limit=one)(charge),
+            ctx.step(limit=one)(note, "queued"),
+            ctx.run(decline_later),
+        )
+
+    async def code(ctx: Context) -> None:
+        await in_finally(ctx, work, by_step)
+
+    assert await ledger_of(code, replay="never") == ["tried", "charged", "refunded"]
+
+
+async def caught_later(ctx, work):
+    try:
+        await in_finally(ctx, work, by_step)
+    except TerminalError:
+        await ctx.signal("done", bool)
+
+
+async def awaited_later(ctx, _):
+    payment = asyncio.create_task(pay(ctx))
+    try:
+        await in_finally(ctx, lambda ctx: asyncio.gather(payment, reserve(ctx)), by_step)
+    finally:
+        await payment
+
+
+@pytest.mark.parametrize("form", [caught_later, awaited_later])
+async def test_coroutines_go_on_if_the_handler_may_still_want_them(form):
+    async def code(ctx: Context) -> None:
+        await form(ctx, gather_coroutines)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        await engine.send(handler)
+        await until(lambda: bank.ledger)
+        bank.answers.set()
+        await until(lambda: len(bank.ledger) == 3)
+    assert bank.ledger == ["refunded", "charged", "charged again"]
+
+
+async def test_a_journal_of_earlier_rules_keeps_its_order(monkeypatch):
+    monkeypatch.setattr(journal, "CURRENT_RULES", GIVING_UP_RULES - 1)
+    monkeypatch.setattr(journal, "RULES_FIELD", rules_field(GIVING_UP_RULES - 1))
+
+    async def refund(ctx):
+        await by_call(ctx)
+        await ctx.signal("done", bool)
+
+    async def code(ctx: Context) -> None:
+        await in_finally(ctx, gather_coroutines, refund)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        await engine.send(handler)
+        await until(lambda: bank.ledger)
+        bank.answers.set()
+        await until(lambda: len(bank.ledger) == 3)
+    assert bank.ledger == ["refunded", "charged", "charged again"]
+
+
+@pytest.mark.parametrize("way_out", ["limit", "cancellation"])
+async def test_a_hung_step_does_not_keep_the_call_back_for_good(way_out, monkeypatch):
+    if way_out == "limit":
+        monkeypatch.setattr(LeftSteps, "_wait_seconds", lambda *_: 0.01)
+
+    async def code(ctx: Context) -> None:
+        await in_finally(ctx, gather_coroutines, by_call)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(lambda: bank.is_cleaning_up)
+        if way_out == "cancellation":
+            await run.cancel()
+        await until(lambda: bank.ledger)
+        assert bank.ledger == ["refunded"]
+        bank.answers.set()

@@ -52,6 +52,8 @@ jobs:
           - windows
         include:
           - target: oldest
+          - target: test-oldest
+            part: all
           - target: newest-frameworks
     steps:
       - uses: actions/checkout@v6

@@ -193,7 +193,7 @@ def test_a_loop_of_tasks_takes_one_sync_for_each_send(monkeypatch, settings):
 
 
 @pytest.mark.parametrize("program", [TASK, Program((STEP, STEP))], ids=["tasks", "two steps"])
-@pytest.mark.parametrize("slots", [2, 3, 5, 1_000])
+@pytest.mark.parametrize("slots", [2, 1_000, *(pytest.param(it, marks=pytest.mark.long) for it in (3, 5))])
 def test_a_backlog_behind_few_slots_starts_no_later(monkeypatch, slots, program):
     def measure() -> list[float]:
         rig = Rig(replace(ONE_NODE, attempts_max=slots))
@@ -235,7 +235,9 @@ def test_a_loop_behind_a_long_queue_takes_one_sync_for_each_send(monkeypatch):
     assert syncs_before >= 1.9
 
 
-@pytest.mark.parametrize("app_seconds", [0.00005, 0.0005, 0.003])
+@pytest.mark.parametrize(
+    "app_seconds", [0.0005, *(pytest.param(it, marks=pytest.mark.long) for it in (0.00005, 0.003))]
+)
 @pytest.mark.parametrize(
     "options",
     [

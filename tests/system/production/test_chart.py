@@ -319,6 +319,7 @@ def create_claims(api: ApiServer) -> None:
     api.run("kubectl", "patch", "pvc", *names, "--patch", '{"metadata": {"finalizers": null}}')
 
 
+@pytest.mark.long
 @pytest.mark.slow(60)
 @pytest.mark.timeout(900)
 def test_a_default_installation_runs_and_is_restored_from_nothing_but_its_backup(

@@ -79,7 +79,7 @@ def test_a_handler_may_be_suspended_at_every_wait(mode: str, ingress: Ingress, t
                     admin.ConfigureService(reset, timeout=10)
 
 
-@pytest.mark.parametrize("version", [5, 6])
+@pytest.mark.parametrize("version", [5, pytest.param(6, marks=pytest.mark.long)])
 def test_older_protocol_versions_give_the_same_results(version: int, tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     with node(tmp_path, f"invoker.protocol_max={version}") as (_, made), serving(mode, tmp_path) as (_, port):

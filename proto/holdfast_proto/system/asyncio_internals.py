@@ -128,6 +128,15 @@ def watch_failed_gathers(loop_type: type[Any], on_failure: Callable[[Any, list[a
     vars(asyncio.tasks)["_GatheringFuture"].set_exception = set_exception
 
 
+def creating_group(creator: FrameType) -> asyncio.TaskGroup | None:
+    """Return the task group whose method has called a loop's ``create_task`` from this frame, if one has."""
+    return creator.f_locals["self"] if creator.f_code is asyncio.TaskGroup.create_task.__code__ else None
+
+
+def has_failed_task(group: Any) -> bool:
+    return bool(getattr(group, "_errors", None))
+
+
 def wrap_task_group_exit(task_type: type[asyncio.Task[Any]], wrapper: Callable[..., Any]) -> None:
     """Make tasks of this type leave a TaskGroup through ``wrapper(task, leave, error, trace)``, where ``leave`` is the
     group's own ``__aexit__``. Other tasks are not affected. A loop or a task has no other way to take part in that."""

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import sys
+from asyncio import CancelledError, TaskGroup
 from contextvars import ContextVar
 from enum import IntEnum, auto
+from weakref import ref
+
+from holdfast_proto.system.asyncio_internals import has_failed_task
 
 
 class Handling(IntEnum):
@@ -14,25 +18,25 @@ class Handling(IntEnum):
     CLEANUP = auto()
     """An error is passing through cleanup; see `cleanup_code`."""
     GROUP_FAILURE = auto()
-    """It handles the error of a task group, in either way."""
+    """It handles the error of a task group in either way, or the cancellation that this error has caused."""
 
 
 TASK_HANDLING: ContextVar[Handling] = ContextVar("holdfast_task_handling", default=Handling.NOTHING)
 """What the cleanup that has created the running task was dealing with."""
+TASK_GROUPS: ContextVar[tuple[ref[TaskGroup], ...]] = ContextVar("holdfast_task_groups", default=())
+"""The groups to which the running task and its creators belong."""
 
 
 def present_handling(outer_error: BaseException | None, *, is_cleanup: bool) -> Handling:
     """``outer_error`` is what was being handled when the handler's code was entered."""
-    handled = sys.exception()
-    return (
-        TASK_HANDLING.get()
-        if handled is None or handled is outer_error
-        else handling_of(handled, is_cleanup=is_cleanup)
-    )
+    if (handled := sys.exception()) is None or handled is outer_error:
+        return TASK_HANDLING.get()
+    return handling_of(handled, is_cleanup=is_cleanup)
 
 
 def handling_of(error: BaseException, *, is_cleanup: bool) -> Handling:
-    if is_group_failure(error):
+    is_cancelled = isinstance(error, CancelledError)
+    if is_group_failure(error) or (is_cancelled and any(has_failed_task(group()) for group in TASK_GROUPS.get())):
         return Handling.GROUP_FAILURE
     return Handling.CLEANUP if is_cleanup else Handling.ERROR
 

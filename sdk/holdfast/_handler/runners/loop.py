@@ -23,7 +23,7 @@ from math import ceil
 from threading import get_ident
 from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar, TypeVarTuple, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
@@ -34,7 +34,7 @@ from holdfast._handler.runners.anyio_scopes import AnyioScopes
 from holdfast._handler.runners.cleanup_code import running_cleanup
 from holdfast._handler.runners.cleanups import Cleanups
 from holdfast._handler.runners.clock import NEVER_MS, SLEEP_MS_MAX, HandlerClock
-from holdfast._handler.runners.handling import TASK_HANDLING, handling_of
+from holdfast._handler.runners.handling import TASK_GROUPS, TASK_HANDLING, handling_of
 from holdfast._handler.runners.runner import Checks, SignalFuture
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask, NamedTask, TaskCoroutine
 from holdfast._sdk_logger import SdkLogger
@@ -44,6 +44,7 @@ from holdfast_proto.system.asyncio_internals import (
     CustomLoop,
     abandon_task,
     as_current_task,
+    creating_group,
     gathered_futures,
     guard_anyio_threads,
     interrupt_task,
@@ -354,6 +355,8 @@ class InvocationLoop(CustomLoop):
         is_own_context = context is None
         if context is None:
             context = copy_context()
+            if (group := creating_group(creator)) is not None and self.invocation.rules >= GIVING_UP_RULES:
+                context.run(TASK_GROUPS.set, (*TASK_GROUPS.get(), ref(group)))
         if self._closed:
             options = {}  # An eager task would run. This one is unwound before its first line.
         task: DurableTask[T] = DurableTask(

@@ -313,3 +313,34 @@ async def test_a_hung_step_does_not_keep_the_call_back_for_good(way_out, monkeyp
         await until(lambda: bank.ledger)
         assert bank.ledger == ["refunded"]
         bank.answers.set()
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_a_task_that_a_failed_group_cancels_refunds_after_its_own_charge(is_nested):
+    async def careful(ctx):
+        await in_finally(ctx, pay, by_step)
+
+    async def nested(ctx):
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(careful(ctx))
+
+    async def code(ctx: Context) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task((nested if is_nested else careful)(ctx))
+            tasks.create_task(reserve(ctx))
+
+    assert await ledger_of(code) == ["charged", "refunded"]
+
+
+async def test_the_end_of_a_failed_run_does_not_interrupt_the_cleanup_of_a_coroutine():
+    async def refund_slowly() -> None:
+        bank.is_asked.set()
+        await until(bank.answers.is_set)
+        await note("refunded")
+
+    async def code(ctx: Context) -> None:
+        await asyncio.gather(
+            in_finally(ctx, lambda ctx: ctx.run(str), lambda ctx: ctx.run(refund_slowly)), reserve(ctx)
+        )
+
+    assert await ledger_of(code, replay="never") == ["refunded"]

@@ -21,13 +21,14 @@ logger = SdkLogger()
 class StopRequests:
     """Created when the attempt first stops a step."""
 
-    __slots__ = ("_executor", "_limit", "_owner", "_steps")
+    __slots__ = ("_cleanup", "_executor", "_limit", "_owner", "_steps")
 
     def __init__(self, steps: StepSet, owner: StepOwner, executor: StepExecutor) -> None:
         self._steps = steps
         self._owner = owner
         self._executor = executor
         self._limit: TimeLimit | None = None  # of a cancellation's wait
+        self._cleanup: set[Step] = set()
 
     def interrupt(self, cancelled_from: int, issued: list[Step]) -> None:
         """Interrupt the coroutines that a cancellation has reached, and let the ``issued`` steps wait for them.
@@ -60,9 +61,13 @@ class StopRequests:
         if self._limit is None:
             self._limit = TimeLimit(self._executor.loop, self._executor.stop_seconds, stop_waiting)
 
+    def spare_cleanup(self, steps: Iterable[Step]) -> None:
+        """Exempt from `ask_all` those of the steps that a task awaits as cleanup, as the handler ends."""
+        self._cleanup = {step for step in steps if (it := step.future) is not None and it.is_cleanup and it.has_readers}
+
     def ask_all(self, *, spares_sagas: bool) -> None:
         """Stop the steps of a handler that has ended. Its sagas need no outcome, unless a replay continues them."""
-        for step in self._running():
+        for step in (each for each in self._running() if each not in self._cleanup):
             if not (spares_sagas and step.is_commit):
                 step.ask_to_stop()
             is_of_saga = self._owner.works_for_saga or not step.is_interruptible

@@ -19,6 +19,8 @@ from holdfast._handler.diagnostics.location import OWNERS
 from holdfast._handler.runners.control_flow import catching_lines, handler_lines, may_catch, raising_lines
 
 _EXITS = ("__exit__", "__aexit__")
+_GENERATOR_EXITS = ("_GeneratorContextManager.__exit__", "_AsyncGeneratorContextManager.__aexit__")
+"""These methods of contextlib let an error pass unless their generator catches it."""
 _FRAMEWORKS = ("anyio", "pydantic_ai", "pydantic_graph")
 """The packages that do ordinary work in their exits, besides those whose frames an adapter skips."""
 
@@ -104,7 +106,7 @@ def leaves_frames(error: BaseException, frames: Sequence[FrameType]) -> bool:
     return not any(
         may_catch(frame.f_code, offset)
         for frame, offset in [*outer, (trace.tb_frame, trace.tb_lasti)]
-        if OWNERS[frame.f_code.co_filename] is not None and _package_of(frame) != "contextlib"
+        if OWNERS[frame.f_code.co_filename] is not None and frame.f_code.co_qualname not in _GENERATOR_EXITS
     )
 
 

@@ -146,10 +146,19 @@ def clause_entries(code: CodeType, offset: int) -> tuple[int, ...]:
 
 @lru_cache(maxsize=1_024)
 def may_catch(code: CodeType, offset: int) -> bool:
-    """Return whether an error here may enter an ``except`` clause that does not raise."""
-    found = _Handlers(code)
-    handlers = (found.entries[entry] for entry in found.entries_around(offset))
-    return any(any(found.clauses(each, ())) and not found.lines({each}) <= raising_lines(code) for each in handlers)
+    """Return whether the code may go on after an error here: through a clause, a ``with``, or a jump out of
+    ``finally``."""
+    found, instructions = _Handlers(code), {each.offset: each for each in dis.Bytecode(code)}
+    for entry in found.entries_around(offset):
+        handler = found.entries[entry]
+        if found.openings[handler].opname == "WITH_EXCEPT_START":
+            return True
+        if any(found.clauses(handler, ())) and not found.lines({handler}) <= raising_lines(code):
+            return True
+        for at in _reachable([entry], _edges(instructions)):
+            if instructions[at].opname.startswith("RETURN") or entry in found.entries_around(at):
+                return True
+    return False
 
 
 @lru_cache(maxsize=1_024)

@@ -2,7 +2,7 @@
 
 asyncio lets the other parts of a ``gather`` go on, so a charge among them could follow the refund in ``finally``. If
 the cleanup only waited for their running steps, each coroutine would go on to its next step meanwhile. So they begin
-nothing more. That is done only if no ``except`` clause can catch the error: the end of the run would drop them anyway.
+nothing more. That is done only if no clause or ``with`` can catch the error: the end of the run would drop them anyway.
 
 A task that the handler has created itself is left to the handler, which may await it in its cleanup.
 """

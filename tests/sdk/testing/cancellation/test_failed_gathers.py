@@ -2,7 +2,8 @@
 
 import asyncio
 import threading
-from contextlib import asynccontextmanager
+import warnings
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
@@ -254,6 +255,35 @@ async def caught_later(ctx, work):
         await ctx.signal("done", bool)
 
 
+async def suppressed_later(ctx, work):
+    with suppress(TerminalError):
+        await in_finally(ctx, work, by_step)
+    await ctx.signal("done", bool)
+
+
+async def suppressed_by_a_stack(ctx, work):
+    @asynccontextmanager
+    async def refunding():
+        try:
+            yield
+        finally:
+            await by_step(ctx)
+
+    async with AsyncExitStack() as stack:
+        stack.enter_context(suppress(TerminalError))
+        await stack.enter_async_context(refunding())
+        await work(ctx)
+    await ctx.signal("done", bool)
+
+
+async def left_by_finally(ctx, work):
+    code = "async def leave():\n try: await work(ctx)\n finally: await by_step(ctx); return"
+    with warnings.catch_warnings(action="ignore"):  # Python warns of this form.
+        exec(code, names := {"ctx": ctx, "work": work, "by_step": by_step})  # noqa: S102
+    await names["leave"]()
+    await ctx.signal("done", bool)
+
+
 async def awaited_later(ctx, _):
     payment = asyncio.create_task(pay(ctx))
     try:
@@ -262,7 +292,9 @@ async def awaited_later(ctx, _):
         await payment
 
 
-@pytest.mark.parametrize("form", [caught_later, awaited_later])
+@pytest.mark.parametrize(
+    "form", [caught_later, suppressed_later, suppressed_by_a_stack, left_by_finally, awaited_later]
+)
 async def test_coroutines_go_on_if_the_handler_may_still_want_them(form):
     async def code(ctx: Context) -> None:
         await form(ctx, gather_coroutines)

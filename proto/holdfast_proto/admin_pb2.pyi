@@ -5649,6 +5649,8 @@ class Trouble(_message.Message):
         """Attempts of a handler stand still for much longer than its earlier ones took."""
         RETRY_WAITING: Trouble._Kind.ValueType  # 34
         """A step's retry needs a replay, and has long been waiting for the steps that run beside it."""
+        SET_ASIDE: Trouble._Kind.ValueType  # 35
+        """An invocation has set aside a mistyped message, and still waits for a valid one."""
         EMPTY_BESIDE_BACKUP: Trouble._Kind.ValueType  # 59
         """Of the cluster:
         The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5741,6 +5743,8 @@ class Trouble(_message.Message):
     """Attempts of a handler stand still for much longer than its earlier ones took."""
     RETRY_WAITING: Trouble.Kind.ValueType  # 34
     """A step's retry needs a replay, and has long been waiting for the steps that run beside it."""
+    SET_ASIDE: Trouble.Kind.ValueType  # 35
+    """An invocation has set aside a mistyped message, and still waits for a valid one."""
     EMPTY_BESIDE_BACKUP: Trouble.Kind.ValueType  # 59
     """Of the cluster:
     The nodes started empty, although backup.url holds an archive of this cluster.

@@ -269,7 +269,11 @@ class Future(_message.Message):
     WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
     NESTED_FUTURES_FIELD_NUMBER: _builtins.int
     COMBINATOR_TYPE_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    SIGNALS_SEEN_FIELD_NUMBER: _builtins.int
     combinator_type: Global___CombinatorType.ValueType
+    signals_seen: _builtins.int
+    """With expected: how many of the journal's named signals the handler has received."""
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -278,6 +282,10 @@ class Future(_message.Message):
     def waiting_named_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def nested_futures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Future]: ...
+    @_builtins.property
+    def expected(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpectedValue]:
+        """Holdfast extension, as in SuspensionMessage"""
+
     def __init__(
         self,
         *,
@@ -286,14 +294,51 @@ class Future(_message.Message):
         waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
         nested_futures: _abc.Iterable[Global___Future] | None = ...,
         combinator_type: Global___CombinatorType.ValueType = ...,
+        expected: _abc.Iterable[Global___ExpectedValue] | None = ...,
+        signals_seen: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "nested_futures", b"nested_futures", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "expected", b"expected", "nested_futures", b"nested_futures", "signals_seen", b"signals_seen", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Future: _TypeAlias = Future  # noqa: Y015
+
+@_typing.final
+class ExpectedValue(_message.Message):
+    """Holdfast extension: the type with which a handler waits for a signal or an awakeable. A node may refuse a client's
+    value that breaks it, so the schema must admit all that the handler would read.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SIGNAL_ID_FIELD_NUMBER: _builtins.int
+    SIGNAL_NAME_FIELD_NUMBER: _builtins.int
+    JSON_SCHEMA_FIELD_NUMBER: _builtins.int
+    ENFORCES_FIELD_NUMBER: _builtins.int
+    signal_id: _builtins.int
+    signal_name: _builtins.str
+    json_schema: _builtins.str
+    enforces: _builtins.int
+    """a holdfast.endpoint.v1.Payload.Enforced"""
+    def __init__(
+        self,
+        *,
+        signal_id: _builtins.int = ...,
+        signal_name: _builtins.str = ...,
+        json_schema: _builtins.str = ...,
+        enforces: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforces", b"enforces", "id", b"id", "json_schema", b"json_schema", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["signal_id", "signal_name"]  # noqa: Y015
+    _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_id) -> _WhichOneofReturnType_id | None: ...
+
+Global___ExpectedValue: _TypeAlias = ExpectedValue  # noqa: Y015
 
 @_typing.final
 class FutureLevel(_message.Message):
@@ -309,6 +354,7 @@ class FutureLevel(_message.Message):
     NESTED_FUTURES_FIELD_NUMBER: _builtins.int
     COMBINATOR_TYPE_FIELD_NUMBER: _builtins.int
     VALIDATES_UPDATES_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
     combinator_type: Global___CombinatorType.ValueType
     validates_updates: _builtins.bool
     """as in SuspensionMessage"""
@@ -320,6 +366,8 @@ class FutureLevel(_message.Message):
     def waiting_named_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def nested_futures(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def expected(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpectedValue]: ...
     def __init__(
         self,
         *,
@@ -329,10 +377,11 @@ class FutureLevel(_message.Message):
         nested_futures: _abc.Iterable[_builtins.bytes] | None = ...,
         combinator_type: Global___CombinatorType.ValueType = ...,
         validates_updates: _builtins.bool = ...,
+        expected: _abc.Iterable[Global___ExpectedValue] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "nested_futures", b"nested_futures", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "expected", b"expected", "nested_futures", b"nested_futures", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -444,6 +493,7 @@ class SuspensionMessage(_message.Message):
     WAITING_NAMED_SIGNALS_FIELD_NUMBER: _builtins.int
     AWAITING_ON_FIELD_NUMBER: _builtins.int
     VALIDATES_UPDATES_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
     validates_updates: _builtins.bool
     """Holdfast extension, from Open.rules 6 on: the run does not wait for an update, but is resumed to validate one."""
     @_builtins.property
@@ -454,6 +504,10 @@ class SuspensionMessage(_message.Message):
     def waiting_named_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def awaiting_on(self) -> Global___Future: ...
+    @_builtins.property
+    def expected(self) -> _containers.RepeatedCompositeFieldContainer[Global___ExpectedValue]:
+        """Holdfast extension, from Open.rules 6 on"""
+
     def __init__(
         self,
         *,
@@ -462,10 +516,11 @@ class SuspensionMessage(_message.Message):
         waiting_named_signals: _abc.Iterable[_builtins.str] | None = ...,
         awaiting_on: Global___Future | None = ...,
         validates_updates: _builtins.bool = ...,
+        expected: _abc.Iterable[Global___ExpectedValue] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on", "expected", b"expected", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__awaiting_on: _TypeAlias = _typing.Literal["awaiting_on"]  # noqa: Y015
     _WhichOneofArgType__awaiting_on: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on"]  # noqa: Y015
@@ -1956,6 +2011,48 @@ class SignalWorkflowCommandMessage(_message.Message):
 Global___SignalWorkflowCommandMessage: _TypeAlias = SignalWorkflowCommandMessage  # noqa: Y015
 
 @_typing.final
+class SetAsideCommandMessage(_message.Message):
+    """The handler passes over a message that does not fit its type, and goes on waiting. It needs Open.rules of 6 or more.
+    0x7F12
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WAIT_FIELD_NUMBER: _builtins.int
+    SIGNAL_ID_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    wait: _builtins.int
+    """the completion id of an AwaitEvent"""
+    signal_id: _builtins.int
+    """of an awakeable"""
+    position: _builtins.int
+    """how many signals with that name or index precede it in the journal"""
+    problem: _builtins.str
+    """why it does not fit"""
+    name: _builtins.str
+    """the signal's or the event's"""
+    def __init__(
+        self,
+        *,
+        wait: _builtins.int = ...,
+        signal_id: _builtins.int = ...,
+        position: _builtins.int = ...,
+        problem: _builtins.str = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "signal_id", b"signal_id", "wait", b"wait"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "position", b"position", "problem", b"problem", "signal_id", b"signal_id", "wait", b"wait"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["wait", "signal_id"]  # noqa: Y015
+    _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_id) -> _WhichOneofReturnType_id | None: ...
+
+Global___SetAsideCommandMessage: _TypeAlias = SetAsideCommandMessage  # noqa: Y015
+
+@_typing.final
 class UpdateRequest(_message.Message):
     """Marks a signal as an update, whose input is the signal's value."""
 
@@ -2112,6 +2209,7 @@ class AwaitEventCommandMessage(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     CANCELS_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
     RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     event: _builtins.str
@@ -2123,6 +2221,8 @@ class AwaitEventCommandMessage(_message.Message):
     """replaces the time at which the invocation was created"""
     cancels: _builtins.bool
     """the event cancels the invocation; the completion confirms that, with the journal's age in ms"""
+    continues: _builtins.int
+    """after a SetAside: the completion id of the first wait, from which the timeout counts"""
     result_completion_id: _builtins.int
     name: _builtins.str
     def __init__(
@@ -2134,12 +2234,13 @@ class AwaitEventCommandMessage(_message.Message):
         until_ms: _builtins.int = ...,
         since_ms: _builtins.int | None = ...,
         cancels: _builtins.bool = ...,
+        continues: _builtins.int = ...,
         result_completion_id: _builtins.int = ...,
         name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms", "_timeout_ms", b"_timeout_ms", "since_ms", b"since_ms", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms", "_timeout_ms", b"_timeout_ms", "cancels", b"cancels", "event", b"event", "key", b"key", "name", b"name", "result_completion_id", b"result_completion_id", "since_ms", b"since_ms", "timeout_ms", b"timeout_ms", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms", "_timeout_ms", b"_timeout_ms", "cancels", b"cancels", "continues", b"continues", "event", b"event", "key", b"key", "name", b"name", "result_completion_id", b"result_completion_id", "since_ms", b"since_ms", "timeout_ms", b"timeout_ms", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__since_ms: _TypeAlias = _typing.Literal["since_ms"]  # noqa: Y015
     _WhichOneofArgType__since_ms: _TypeAlias = _typing.Literal["_since_ms", b"_since_ms"]  # noqa: Y015

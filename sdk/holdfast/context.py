@@ -745,7 +745,7 @@ class Context(ABC):
             await ctx.run(mail_link, approval.id)
             if await approval: ...
 
-        ``type`` is the type of the value.
+        ``type`` is the type of the value. After a value of another type, the awakeable stays open; see `signal`.
         """
 
     def ask(self, message: str, type: TypeForm[T], *, timeout: Duration | None = None) -> Awakeable[T]:
@@ -759,7 +759,7 @@ class Context(ABC):
         The stream's item has the member ``question``, with the fields ``id``, ``message``, ``schema`` and
         ``expires_at_ms``, among others. The node checks a client's answer for types, required fields, choices, bounds,
         lengths and dates, and refuses one that does not fit with 400. It can't run validators, check a ``Decimal`` in a
-        string, or read through a codec. An answer that is invalid in those ways raises TerminalError (400) here.
+        string, or read through a codec. An answer that is invalid in those ways is set aside, as in `signal`.
         """
         raise NotImplementedError
 
@@ -821,6 +821,9 @@ class Context(ABC):
 
         Values that arrive before they are requested are buffered, in order. A future takes a value only when it is
         awaited or inspected, so it may be dropped after a timeout.
+
+        A value that does not fit ``type`` raises nothing here. A client gets 400 if the node knows that the handler
+        waits with this type. Otherwise the value is set aside and listed as unconsumed, and the future takes the next.
         """
 
     @overload

@@ -1,6 +1,9 @@
 """An app whose work fails: tasks that are retried both in place and by the node, and a mistyped approval."""
 
 from holdfast import Context, RetryableError, RetryPolicy, Service, TerminalError, serve, step_attempt
+from holdfast._handler.attempt import messages
+
+messages.SET_ASIDE_RULES = 1_000  # type: ignore[attr-defined]  # The approval fails its run, as under earlier rules.
 
 jobs = Service("jobs", inactivity_timeout=1)
 FIVE_TIMES = RetryPolicy(max_attempts=5, initial_interval=0.01)

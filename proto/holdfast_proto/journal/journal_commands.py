@@ -252,6 +252,12 @@ TRAITS: Mapping[int, Traits] = {
         payload_field="value", ignored_fields=(),
         issued_as="signal", awaited_as=None, visible=Visible.NOTHING,
     ),
+    M.SET_ASIDE: Traits(
+        message=pb.SetAsideCommandMessage, format=8, access=Access.NONE, needs_own_sdk=True,
+        reach=Reach.OWN, reset=OnReset.KEEPS, delay=Delay.NONE, is_idle=True,
+        payload_field=None, ignored_fields=("problem",),
+        issued_as="set aside mistyped message", awaited_as=None, visible=Visible.NOTHING,
+    ),
     M.SET_ATTRIBUTES: Traits(
         message=pb.SetAttributesCommandMessage, format=2, access=Access.NONE, needs_own_sdk=False,
         reach=Reach.OWN, reset=OnReset.KEEPS, delay=Delay.IN_APP, is_idle=True,

@@ -1,4 +1,7 @@
-"""After a message of the wrong type, `why` and `reset` advise commands that finish a paid order with one charge."""
+"""After a message of the wrong type, `why` and `reset` advise commands that finish a paid order with one charge.
+
+Such a message fails only the runs that began under earlier rules.
+"""
 
 import asyncio
 import re
@@ -20,6 +23,7 @@ from holdfast import (
     WorkflowContext,
     saga,
 )
+from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
 from tests.cluster.admin.live_node import TOKENS, live_node
 from tests.waiting import SECONDS_MAX, until
 
@@ -162,7 +166,8 @@ class Shop:
 
 
 @pytest.fixture
-async def shop(tmp_path):
+async def shop(tmp_path, monkeypatch):
+    monkeypatch.setitem(SDK_RULES_BY_FORMAT, 8, 5)
     async with live_node(tmp_path, has_app=False) as live, AsyncExitStack() as stack:
         client = Client(f"127.0.0.1:{live.node.grpc.port}", credentials=Credentials(token=TOKENS["ada"]))
         made = Shop(live, await stack.enter_async_context(client), stack)

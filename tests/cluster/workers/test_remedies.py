@@ -430,7 +430,7 @@ ROWS = {
     "release_crashing": release_crashing,
     **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
     "deadlock": deadlock,
-    **dict.fromkeys(("limit_stuck", "queue_stuck", "object_stuck"), inspection),
+    **dict.fromkeys(("limit_stuck", "queue_stuck", "object_stuck", "set_aside"), inspection),
     **dict.fromkeys(("schedule_blocked", "schedule_failed"), inspection),
     "limit_stopped": limit_stopped,
     **dict.fromkeys(("schedule_skipped", "schedule_missed"), backfill),

@@ -279,6 +279,10 @@ FRAMES: Mapping[str, tuple[int, Build]] = {
         M.WITHDRAW_EVENT_WAIT,
         lambda a, o, n: pb.WithdrawEventWaitCommandMessage(event=a[0], key=a[1], wait=int(a[2])),
     ),
+    "set-aside": (
+        M.SET_ASIDE,
+        lambda a, o, n: pb.SetAsideCommandMessage(name="".join(a), problem="?", **{name: int(o[name]) for name in o}),
+    ),
     "eager": (M.GET_EAGER_STATE, _eager),
     "eager-keys": (
         M.GET_EAGER_STATE_KEYS,

@@ -321,6 +321,8 @@ def _object(group: bytes) -> str:
 
 
 def _signal(sub: bytes) -> str:
+    if sub.startswith(b"later "):
+        return "later " + _signal(sub.removeprefix(b"later "))
     return sub.decode() if sub.startswith((b"named ", b"sent ")) else f"s{int.from_bytes(sub[1:], 'big')}"
 
 

@@ -160,6 +160,11 @@ messages = st.one_of(
         small,
     ),
     st.just((MessageType.OUTPUT, pb.OutputCommandMessage(failure=pb.Failure()))),
+    st.builds(
+        lambda position, id: (MessageType.SET_ASIDE, pb.SetAsideCommandMessage(position=position, **id)),
+        st.integers(0, 1),
+        st.sampled_from([{"wait": 1}, {"signal_id": 1}, {"signal_id": 17}, {"name": "a"}, {}]),
+    ),
     st.just((MessageType.END, pb.EndMessage())),
 )
 tickets = st.integers(FIRST_TICKET, FIRST_TICKET + 2) | numbers

@@ -8,6 +8,7 @@ import gc
 from holdfast import Context, Service
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
+from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.replay.journal_check import JournalCheck
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast_proto import endpoint_pb2 as ep
@@ -22,14 +23,26 @@ async def wait(ctx: Context) -> None:
     await ctx.signal("go", str)
 
 
-async def check(environment: AttemptEnvironment) -> ep.JournalChecked:
+async def check(environment: AttemptEnvironment, signal: bytes = b"") -> ep.JournalChecked:
     opening = ep.Open(service="approvals", handler="wait", protocol_version=PROTOCOL_VERSION, invocation_id="inv_1")
     answer = environment.loop.create_future()
-    checking = JournalCheck(wait.definition, ep.CheckJournal(open=opening), environment, answer.set_result)
-    start = pb.StartMessage(id=b"1" * 24, known_entries=1)
+    opening.rules = CURRENT_RULES
+    request = ep.CheckJournal(open=opening, is_suspended=bool(signal), waiting_named_signals=["go"])
+    checking = JournalCheck(wait.definition, request, environment, answer.set_result)
+    start = pb.StartMessage(id=b"1" * 24, known_entries=2 if signal else 1)
     environment.loop.call_soon(checking.receive, MessageType.START, start.SerializeToString())
     environment.loop.call_soon(checking.receive, MessageType.INPUT, pb.InputCommandMessage().SerializeToString())
+    if signal:
+        sent = pb.Notification(signal_name="go", value=pb.Value(content=signal))
+        environment.loop.call_soon(checking.receive, MessageType.SIGNAL, sent.SerializeToString())
     return await answer
+
+
+async def test_code_that_would_set_aside_a_signal_that_was_read_does_not_fit() -> None:
+    loop = asyncio.get_running_loop()
+    threads = WorkerThreads(loop, "checks", 1)
+    checked = await check(AttemptEnvironment(loop, StepExecutor(loop, threads), threads), signal=b"1")
+    assert (checked.fits, 'has read the message "go"' in checked.difference) == (False, True)
 
 
 async def test_a_check_leaves_nothing_to_the_garbage_collector() -> None:

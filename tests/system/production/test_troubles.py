@@ -48,7 +48,7 @@ MIB = 1 << 20
 OUTAGE = {"no_leader", "no_coordinator", "node_down", "log_unavailable"}
 """Home shows these as one item."""
 STANDSTILL = {"failing", "backing_off", "limit_stopped", "limit_stuck", "object_stuck", "deadlock", "queue_stuck"}
-STANDSTILL |= {"overloaded", "schedule_failed", "schedule_skipped", "saga_waiting", "retry_waiting"}
+STANDSTILL |= {"overloaded", "schedule_failed", "schedule_skipped", "saga_waiting", "retry_waiting", "set_aside"}
 SURROUNDINGS = {"source_blocked", "certificate_expiring", "backup_failing", "service_paused", "under_replicated"}
 IN_PROMETHEUS = (
     'ALERTS{alertname=~"HoldfastError|HoldfastWarning",alertstate="firing"}'
@@ -271,6 +271,9 @@ def test_work_that_stands_still(site: Site) -> None:
         site.send(target)
     site.send("mail/dispatch")
     site.send("mail/publish")
+    approval = site.done("send", "orders/sign")
+    site.done("invocations", "signal", approval, "decision", '"true"')
+    site.done("invocations", "signal", approval, "go", "true")
     transfers = [site.done("send", f"accounts/{key}/transfer", f'"{to}"') for key, to in ("ab", "ba")]
     for each in transfers:
         site.done("invocations", "signal", each, "go", "true")
@@ -284,6 +287,7 @@ def test_work_that_stands_still(site: Site) -> None:
     site.done("invocations", "kill", site.trouble("deadlock")["invocation_id"], "--yes")
     eventually(lambda: "has not ended" not in site.trouble("schedule_skipped")["reason"], "the stuck run has ended")
     site.backfill("schedule_skipped")
+    site.done("invocations", "signal", approval, "decision", "true")
     site.wait_until_cleared(*STANDSTILL)
     assert len(site.webhook.lines(r"RESOLVED \w+: orders/ship works again")) == 1
 

@@ -50,6 +50,12 @@ async def report(ctx: Context) -> None:
 
 
 @orders.handler
+async def sign(ctx: Context) -> None:
+    await ctx.signal("go", bool)
+    await ctx.signal("decision", bool)
+
+
+@orders.handler
 async def linger(ctx: Context) -> None:
     await ctx.run(hang)
 

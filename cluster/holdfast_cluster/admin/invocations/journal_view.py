@@ -380,6 +380,7 @@ _COMMANDS: Mapping[int, _Formatter] = {
     M.COMPLETE_AWAKEABLE: lambda m: f"{m.awakeable_id}: {_result(m)}",
     M.ANSWER_UPDATE: lambda m: f"{encode_invocation_id(m.update_id)}{' is rejected' * m.rejected}: {_result(m)}",
     M.SIGNAL_WORKFLOW: lambda m: f"{m.service_name}/{m.key}: {_result(m)}",
+    M.SET_ASIDE: lambda m: m.problem,
     M.SET_ATTRIBUTES: _attributes,
     M.USE_SCRATCH: lambda m: m.folder,
     M.APPEND_LIST: _append_list,

@@ -1,6 +1,6 @@
 """Finds an invocation's open questions in its tables, and checks an answer before it is written to the log.
 
-An awakeable takes only one value, so an answer that the handler can't decode would end the question for good. The node
+Whoever answers should learn of a mistake, also while the handler is busy elsewhere and reports no type. The node
 refuses what it knows to be wrong, and leaves the rest to the handler: patterns, which could keep the event loop busy,
 validators in code, and whatever a codec has encoded.
 """

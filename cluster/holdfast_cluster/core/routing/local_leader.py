@@ -24,6 +24,7 @@ from holdfast_cluster.core.routing import ingress_error
 from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader, Unavailable
 from holdfast_cluster.core.routing.admission import Admission
 from holdfast_cluster.core.routing.answers import refusal_of_answer
+from holdfast_cluster.core.routing.expected_values import refusal_of_value
 from holdfast_cluster.core.routing.ingress_error import IngressError
 from holdfast_cluster.core.routing.messages import (
     Accepted,
@@ -132,8 +133,10 @@ class LocalLeader(RequestHolder):
         *,
         administration: Administration = _no_administration,
         admission: Admission | None = None,
+        has_fixed_apps: bool = False,
     ) -> None:
-        """Without ``admission``, every new invocation is submitted immediately."""
+        """Without ``admission``, every new invocation is submitted immediately. See also `refusal_of_value`."""
+        self._has_fixed_apps = has_fixed_apps
         self.processor = processor
         self._admission = admission
         self._catalog = catalog
@@ -256,9 +259,12 @@ class LocalLeader(RequestHolder):
         self.processor.submit(replace(command, request=request.number))
 
     def _submit_signal(self, request: Request, signal: NotifySignal) -> None:
-        """Submit a signal, unless it is a wrong answer to a question. Raises LogError."""
+        """Submit a signal, unless its handler is known to wait for another type. Raises LogError."""
         row = self.processor.invocation(signal.id)
-        if problem := refusal_of_answer(self.processor.storage, row, signal.notification):
+        problem = refusal_of_answer(self.processor.storage, row, signal.notification) or refusal_of_value(
+            self.processor, self._catalog, row, signal, has_fixed_apps=self._has_fixed_apps
+        )
+        if problem:
             self._refuse(request, IngressError(400, problem, invocation_id=signal.id))
         else:
             self._submit(request, signal)

@@ -105,6 +105,7 @@ class Attention:
         found += self._overloaded()
         found += self._stranded()
         found += self._missing_code()
+        found += self._set_aside()
         found += map(copy, self._blockages())
         for trouble in found:
             trouble.nodes.append(self._name)
@@ -214,6 +215,23 @@ class Attention:
                         waiting_since_ms=tally.since_ms,
                         reason=reason,
                     )
+
+    def _set_aside(self) -> Iterator[pb.Trouble]:
+        """Yield a report for each partition and handler whose invocations wait for the correction of a message."""
+        for partition, stalled in self._stalled.items():
+            if (processor := self._processors.get(partition)) is None:
+                continue
+            for (service, handler), waiting in stalled.uncorrected.read(processor.awaited_by).items():
+                invocation_id, noted = next(iter(waiting.items()))
+                yield pb.Trouble(
+                    kind=pb.Trouble.SET_ASIDE,
+                    service=service,
+                    handler=handler,
+                    invocations=len(waiting),
+                    invocation_id=encode_invocation_id(invocation_id),
+                    since_ms=noted.at_ms,
+                    reason=f"a mistyped {noted.kind}",
+                )
 
     def _paused_partitions(self) -> Iterator[pb.Trouble]:
         led = ((number, each.paused_since_ms) for number, each in self._processors.items() if each.is_leading)

@@ -18,6 +18,7 @@ from holdfast_partition_processor.leader.tracking.past_attempts import PastAttem
 from holdfast_partition_processor.leader.tracking.recent import RecentInvocations
 from holdfast_partition_processor.leader.tracking.retry_on_reconnect import RetryOnReconnect
 from holdfast_partition_processor.leader.tracking.schedule_watch import ScheduleWatch
+from holdfast_partition_processor.leader.tracking.uncorrected import UncorrectedMessages
 from holdfast_partition_processor.leader.tracking.waiting_calls import WaitingCalls
 from holdfast_partition_processor.machine.ending.detailed_status import detailed_status
 from holdfast_partition_processor.machine.reset.failed_step import failed_step
@@ -125,8 +126,8 @@ class HandlerStalls:
 class StalledInvocations:
     """The stalled invocations of one partition, for one term of its leader.
 
-    It also owns the trackers of the newest invocations (``recent``), the ``schedules``, the ``waiting`` calls and the
-    ``missing`` code.
+    It also owns the trackers of the newest invocations (``recent``), the ``schedules``, the ``waiting`` calls, the
+    ``missing`` code and the ``uncorrected`` messages.
     """
 
     def __init__(self, storage: Storage, reconnects: RetryOnReconnect | None = None) -> None:
@@ -139,6 +140,7 @@ class StalledInvocations:
         self.schedules = ScheduleWatch(storage)
         self.waiting = WaitingCalls(storage)
         self.missing = MissingCode(storage)
+        self.uncorrected = UncorrectedMessages(storage)
         self._reading: asyncio.TimerHandle | asyncio.Handle | None = None
 
     def start(self) -> None:
@@ -150,6 +152,8 @@ class StalledInvocations:
         if row.is_record:
             self.recent.copied(row)
             return
+        if row.extras is not None and row.set_aside:
+            self.uncorrected.add(row)
         if self.waiting.is_tracking:
             self.waiting.changed(row)
         if (not row.has_started or row.status is Status.SCHEDULED) and row.status is not Status.COMPLETED:
@@ -196,6 +200,7 @@ class StalledInvocations:
         self.schedules.close()
         self.waiting.close()
         self.missing.close()
+        self.uncorrected.close()
         self.recent = RecentInvocations()  # It would miss the invocations that later leaders create.
         if self.reconnects is not None:
             self.reconnects.close()
@@ -204,6 +209,8 @@ class StalledInvocations:
         rows = list(self._storage.scan(t.INVOCATIONS, b"", start, ROWS_PER_PAGE))
         for _, row in rows:
             self.recent.found(row)
+            if row.extras is not None and row.set_aside and row.status is not Status.COMPLETED:
+                self.uncorrected.add(row)
             if row.has_started and not row.is_record:
                 self.past[row.target.service, row.target.handler].found(row)
             if row.status in STALLED and not (row.retry_count == row.unreached and row.is_spilled):

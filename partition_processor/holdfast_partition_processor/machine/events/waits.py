@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import owners, references
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.journal.notification import completion
+from holdfast_partition_processor.machine.journal.notification import completion, completion_key, is_completion
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.features.event import Audience, Origin
@@ -69,7 +69,17 @@ def await_event(
     is_private = _resolved(frame).is_private
     update.append_command(context, frame.type, frame.body)
     update.row = update.row.with_extras(awaits_events=True, is_private=is_private)
-    context.send(_wait(context, update.row, message, context.now_ms))
+    began_ms = _continue_wait(context, update, message) if message.continues else context.now_ms
+    context.send(_wait(context, update.row, message, began_ms))
+
+
+def _continue_wait(context: ApplyContext, update: InvocationUpdate, message: pb.AwaitEventCommandMessage) -> int:
+    """Let this wait's result correct the event that was just set aside. Return when the first wait began."""
+    number = message.result_completion_id
+    if (noted := update.row.set_aside) and is_completion(noted[-1].key):
+        update.row = update.row.with_extras(set_aside=(*noted[:-1], replace(noted[-1], key=completion_key(number))))
+    began = (began_ms for each, began_ms in _open_waits(context, update) if each.result_completion_id == number)
+    return next(began, context.now_ms)
 
 
 def _resolved(frame: c.StoredFrame) -> c.ResolvedEvent:
@@ -220,11 +230,13 @@ def open_wait(context: ApplyContext, update: InvocationUpdate, number: int) -> p
 def _open_waits(context: ApplyContext, update: InvocationUpdate) -> Iterator[tuple[pb.AwaitEventCommandMessage, int]]:
     """Yield the waits that their topics may still hold, each with its time. One that cancels outlasts its result."""
     waits: dict[int, tuple[pb.AwaitEventCommandMessage, int]] = {}
+    began_ms: dict[int, int] = {}
     for _, frame in context.storage.scan(t.JOURNAL, update.sub):
         code = HEADER.unpack_from(frame.raw)[0]
         if code == M.AWAIT_EVENT:
             message = pb.AwaitEventCommandMessage.FromString(frame.raw[HEADER_BYTES:])
-            waits[message.result_completion_id] = message, frame.appended_ms
+            began_ms[message.result_completion_id] = began_ms.get(message.continues or -1, frame.appended_ms)
+            waits[message.result_completion_id] = message, began_ms[message.result_completion_id]
         elif code == M.WITHDRAW_EVENT_WAIT:
             waits.pop(pb.WithdrawEventWaitCommandMessage.FromString(frame.raw[HEADER_BYTES:]).wait, None)
     return (each for number, each in waits.items() if each[0].cancels or not update.is_completed(context, number))

@@ -50,6 +50,8 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     if update.row.awaits_events:
         waits.withdraw_all(context, update)
         update.row = update.row.with_extras(awaits_events=False)
+    if update.row.set_aside:
+        update.row = update.row.with_extras(set_aside=())
     if context.format >= EVENTS_FORMAT:
         update.row = replace(update.row, origin=update.row.events_since)
     if update.sleeps:

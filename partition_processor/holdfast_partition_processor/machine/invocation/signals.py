@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import left_calls, sharing
 from holdfast_partition_processor.machine.gathering import members
-from holdfast_partition_processor.machine.invocation import access, lifecycle, workflow_updates
+from holdfast_partition_processor.machine.invocation import access, lifecycle, set_aside, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import last_words
 from holdfast_partition_processor.machine.journal.notification import (
@@ -63,7 +63,7 @@ def apply_notify(context: ApplyContext, command: c.NotifySignal) -> None:
 
 
 def _notify(context: ApplyContext, command: c.NotifySignal, signal: pb.Notification) -> None:
-    """Deliver a signal that is addressed by index. Of the answers to one awakeable, only the first counts."""
+    """Deliver a signal that is addressed by index. Of the answers to one awakeable, the first that fits counts."""
     key, is_answer = signal_key(signal.signal_id), signal.signal_id >= SIGNAL_FIRST_AWAKEABLE
     update = _recipient(context, command)
     if update is None:
@@ -77,6 +77,8 @@ def _notify(context: ApplyContext, command: c.NotifySignal, signal: pb.Notificat
         return
     context.reply(command.request, Outcome.IN_PROGRESS)
     if is_answer and not unread.takes_answer(context, update, signal):
+        if set_aside.keep_later_answer(context, update, signal, command.notification):
+            lifecycle.save_and_wake(context, update)
         return  # A client that got no response may complete an awakeable twice.
     if is_answer:
         update.note_answer(context)

@@ -32,8 +32,9 @@ from holdfast_partition_processor.machine.journal.notification import (
 )
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.frame_body import InvalidCommand, InvalidFrame, decode
-from holdfast_partition_processor.model.invocation import Combination, Waiting
+from holdfast_partition_processor.model.invocation import Combination, Expected, Waiting
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.mistyped_messages import EXPECTED_BYTES_MAX
 from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import HEADER_BYTES, SIGNAL_CANCEL
 
@@ -84,9 +85,26 @@ def parse(body: bytes) -> Waiting:
     if waiting == Waiting():
         raise InvalidFrame("Suspension: it names nothing that it waits for")
     if all(node.combinator_type not in _COMBINATORS for _, node in nodes):
-        return replace(waiting, validates_updates=True) if nodes[0][1].validates_updates else waiting
+        root = nodes[0][1]
+        if root.validates_updates or root.expected:
+            return replace(waiting, validates_updates=root.validates_updates, expected=expected_in(root))
+        return waiting
     tree = tuple(Combination(parent, node.combinator_type, tuple(_keys(node))) for parent, node in nodes)
     return Waiting(waiting.completions, waiting.signals, waiting.named_signals, tree)
+
+
+def expected_in(node: pb.FutureLevel | pb.Future) -> tuple[Expected, ...]:
+    """Return the types with which a handler waits, or none if they exceed their limit."""
+    if sum(each.ByteSize() for each in node.expected) > EXPECTED_BYTES_MAX:
+        return ()
+    return tuple(
+        Expected(
+            named_signal_key(each.signal_name) if each.HasField("signal_name") else signal_key(each.signal_id),
+            each.json_schema,
+            each.enforces,
+        )
+        for each in node.expected
+    )
 
 
 def _keys(node: pb.FutureLevel) -> Iterator[bytes]:

@@ -21,6 +21,7 @@ from holdfast_partition_processor.machine.invocation import (
     dropped_calls,
     owners,
     references,
+    set_aside,
     step_failures,
     workflow_updates,
 )
@@ -564,6 +565,7 @@ COMMAND_EFFECTS: Mapping[int, Effect | None] = {
     M.COMPLETE_AWAKEABLE: _complete_awakeable,
     M.WITHDRAW_EVENT_WAIT: waits.withdraw,
     M.ANSWER_UPDATE: workflow_updates.answer,
+    M.SET_ASIDE: set_aside.apply_set_aside,
     M.GET_EAGER_STATE_KEYS: None,
     M.RUN: None,
 }

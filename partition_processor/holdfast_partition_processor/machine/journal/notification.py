@@ -115,6 +115,11 @@ def signal_key(index: int) -> bytes:
     return b"s" + index.to_bytes(4, "big")
 
 
+def later_answer_key(index: int) -> bytes:
+    """Return the key of the latest answer to an awakeable that had one already. It wakes no handler."""
+    return b"later " + signal_key(index)
+
+
 _NAMED = b"named "
 
 

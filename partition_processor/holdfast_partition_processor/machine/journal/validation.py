@@ -132,6 +132,11 @@ def _check_call(name: str, message: CallMessage) -> None:
         _check_scope(name, message.scope, message.limit_key)
 
 
+def _check_set_aside(name: str, message: pb.SetAsideCommandMessage) -> None:
+    if message.HasField("signal_id") and message.signal_id < SIGNAL_FIRST_AWAKEABLE:
+        raise InvalidFrame(f"{name}: signal {message.signal_id} is no awakeable")
+
+
 def _check_event(name: str, message: Any) -> None:
     try:
         events.check_name(message.event)
@@ -306,6 +311,7 @@ _COMMAND_CHECKS: Mapping[int, _Check | None] = {
     M.COMPLETE_AWAKEABLE: _check_complete_awakeable,
     M.ANSWER_UPDATE: _check_result,
     M.SIGNAL_WORKFLOW: _check_signal_workflow,
+    M.SET_ASIDE: _check_set_aside,
     M.SET_ATTRIBUTES: attributes.check,
     M.USE_SCRATCH: scratch.check,
     M.APPEND_LIST: _check_append,

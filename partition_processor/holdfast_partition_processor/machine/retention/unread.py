@@ -23,7 +23,11 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.objects import promises
 from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import LONG_RUNS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
+from holdfast_partition_processor.model.cluster.release import (
+    LONG_RUNS_FORMAT,
+    SET_ASIDE_FORMAT,
+    UNCONSUMED_MESSAGES_FORMAT,
+)
 from holdfast_partition_processor.model.command import HandlerType
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
@@ -61,6 +65,23 @@ def signals_in(storage: t.TableReader, sub: bytes) -> Iterator[tuple[int, pb.Not
             signal = pb.Notification.FromString(frame.raw[HEADER_BYTES:])
             if not signal.HasField("update"):
                 yield int.from_bytes(key, "big"), signal, frame.appended_ms
+
+
+def counting_answers(storage: t.TableReader, sub: bytes) -> dict[int, tuple[int, pb.Notification, int]]:
+    """Return, by awakeable, the first answer in a journal that was not set aside, as `signals_in` yields it."""
+    commands = (frame.raw for _, frame in storage.scan(t.JOURNAL, sub))
+    to_skip = Counter(
+        pb.SetAsideCommandMessage.FromString(raw[HEADER_BYTES:]).signal_id
+        for raw in commands
+        if HEADER.unpack_from(raw)[0] == MessageType.SET_ASIDE
+    )
+    found: dict[int, tuple[int, pb.Notification, int]] = {}
+    for index, signal, at_ms in signals_in(storage, sub):
+        if signal.signal_id >= SIGNAL_FIRST_AWAKEABLE:
+            to_skip[signal.signal_id] -= 1
+            if to_skip[signal.signal_id] == -1:
+                found[signal.signal_id] = index, signal, at_ms
+    return found
 
 
 def named_signals(storage: t.TableReader, sub: bytes, report: ep.Checkpoint) -> Iterator[tuple[int, pb.Notification]]:
@@ -185,7 +206,11 @@ def _record_answers(context: ApplyContext, update: InvocationUpdate, report: ep.
         is_first = not row.checkpoints and (at_ms > row.created_ms or not row.resets)
         return index in unread or (index >= SIGNAL_FIRST_AWAKEABLE and index not in read and is_first)
 
-    found = [each for _, each, at_ms in signals_in(context.storage, update.sub) if is_unread(each.signal_id, at_ms)]
+    storage, sub = context.storage, update.sub
+    answers = (
+        counting_answers(storage, sub).values() if context.format >= SET_ASIDE_FORMAT else signals_in(storage, sub)
+    )
+    found = [each for _, each, at_ms in answers if is_unread(each.signal_id, at_ms)]
     for answer in found[: _listed_max(context)]:
         _record_answer(context, row, answer, why)
 
@@ -312,9 +337,17 @@ def _record_answer(
     context: ApplyContext, row: Invocation, answer: pb.Notification, why: str, is_second: bool = False
 ) -> None:
     message = Unconsumed(MessageKind.ANSWER, encode_awakeable_id(row.id, answer.signal_id), row.id)
-    input = _input_of(answer)
-    identity = signal_key(answer.signal_id) + (input if is_second else b"")
-    unconsumed.record(context, row, message, identity=identity, input=input, why=why)
+    identity = _identity_of_second(answer) if is_second else signal_key(answer.signal_id)
+    unconsumed.record(context, row, message, identity=identity, input=_input_of(answer), why=why)
+
+
+def id_of_second_answer(row: Invocation, answer: pb.Notification) -> bytes:
+    """Return the id under which `other_answer` lists it."""
+    return unconsumed.id_of(row.id, MessageKind.ANSWER, _identity_of_second(answer))
+
+
+def _identity_of_second(answer: pb.Notification) -> bytes:
+    return signal_key(answer.signal_id) + _input_of(answer)
 
 
 def _input_of(signal: pb.Notification) -> bytes:

@@ -240,6 +240,8 @@ LATE_CANCEL_FORMAT = 8
 """From this format on, a request to cancel that comes just after a deadline adds no second cancel signal."""
 ENDINGS_FORMAT = 8
 """Introduced `Ending`. From this format on, a caller does not count as cancelled or killed with its callee."""
+SET_ASIDE_FORMAT = 8
+"""From this format on, a journal keeps the later answers to an awakeable; see `machine.invocation.set_aside`."""
 LAST_WORDS_FORMAT = 8
 """From this format on, a reset doubts a step that may have acted without an outcome; see `journal.last_words`."""
 
@@ -251,6 +253,7 @@ WAITING_CHANGES = (
     "An event wakes more than 1,000 waiters, and more than 1,000 events of one name and key are kept.",
     "An invocation may have more than 100 open waits for one name and key of an event.",
     "More than 1,000 updates may wait for one workflow.",
+    "A mistyped signal, answer or event is refused or set aside, and does not fail its run.",
     "A validator refuses a late update at once, so that it does not count for the next stage.",
     "A run that fails because somebody has cancelled or killed its callee counts as failed by an error.",
     "Names of limits that are equal in their first 256 characters name different limits.",

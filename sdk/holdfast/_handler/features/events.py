@@ -8,6 +8,8 @@ A wait takes an event on the node, but the handler may never read it: the future
                 ▲ │               │                  ▲
          read   │ ▼               ▼     cancelled    │
                 WITHDRAWN ◀── a later wait for the same key, or a checkpoint
+
+If the event is set aside when it is read, a new wait takes over the future and the rest of the timeout.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import msgspec
 
 from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.attempt.received import message_decoder, stable
+from holdfast._handler.attempt.messages import MessageReader
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.features.batches import Batch
 from holdfast._handler.journal.journal import Journal
@@ -101,15 +103,17 @@ class Events:
         if len(unread) >= EARLIER_OWN_WAITS_MAX and self._journal.rules < UNLIMITED_WAITS_RULES:
             problem = f"{EARLIER_OWN_WAITS_MAX} waits for the event {event} are open, which is the limit"
             raise TerminalError(problem, code=events.TOO_MANY)
-        serde = stable(self._journal, f"event {message.event} {message.key}", None, event.event.serde)
-        decode = message_decoder(self._invocation, self._journal, serde, f"the event {event}")
+        source, what = f"event {message.event} {message.key}", f"the event {event}"
+        reader = MessageReader(
+            self._invocation, self._journal, event.event.serde, source=source, what=what, event=message.event
+        )
         future: SignalFuture[Any]
         if isinstance(self._runner, ThreadRunner):
-            future = _BlockingWait(decode, self._runner)  # type: ignore[abstract]  # see `context.Future`
+            future = _BlockingWait(reader.decode, self._runner)  # type: ignore[abstract]  # see `context.Future`
         else:
-            future = self._runner.signal_future(decode)
+            future = self._runner.signal_future(reader.decode)
         future.decode_failure = _decode_failure
-        _Wait(self._journal, message, future, unread).issue()
+        _Wait(self._journal, message, future, reader, unread).issue()
         return future
 
     def withdraw_all(self) -> None:
@@ -130,10 +134,16 @@ class _Wait:
     """One AwaitEvent command. It is the `Waiter` for its result, and the `SignalSource` of its future."""
 
     def __init__(
-        self, journal: Journal, message: pb.AwaitEventCommandMessage, future: SignalFuture[Any], unread: list[_Wait]
+        self,
+        journal: Journal,
+        message: pb.AwaitEventCommandMessage,
+        future: SignalFuture[Any],
+        reader: MessageReader,
+        unread: list[_Wait],
     ) -> None:
         self._journal = journal
         self._message = message
+        self._reader = reader
         self._unread = unread
         self._number = journal.completion_id()
         self._phase = _Phase.OPEN
@@ -195,7 +205,7 @@ class _Wait:
     def take(self, waiter: SignalWaiter) -> None:
         if self._phase is _Phase.WITHDRAWN and self._may_issue:
             self._phase = _Phase.CLOSED
-            _Wait(self._journal, self._message, self.future, self._unread).issue()
+            self._wait_again()
         self.match()
 
     def expect(self, waiter: SignalWaiter) -> bool:
@@ -207,7 +217,15 @@ class _Wait:
         if self._phase is _Phase.ANSWERED and self.future.is_pending:
             result = self._result
             self._close()
-            self.future.complete(result)
+            if self._reader.accepts(result, 0, self._continue):
+                self.future.complete(result)
+
+    def _continue(self) -> None:
+        self._message.continues = self._message.continues or self._number
+        self._wait_again()
+
+    def _wait_again(self) -> None:
+        _Wait(self._journal, self._message, self.future, self._reader, self._unread).issue()
 
 
 class _BlockingWait(BlockingSignalFuture[Any]):

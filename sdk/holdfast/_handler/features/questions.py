@@ -19,7 +19,7 @@ import msgspec
 from holdfast._calls import wire
 from holdfast._handler.attempt.emitter import HANDLER, Emitter, serialize_item
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.attempt.received import answer_decoder
+from holdfast._handler.attempt.messages import AWAKEABLE, MessageReader
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.clock import HandlerClock
@@ -66,8 +66,9 @@ class Questions:
         def unanswered(reason: str, code: int) -> Unanswered:
             return Unanswered(f"the question {message[:SHOWN_CHARACTERS_MAX]!r} was not answered: {reason}", code=code)
 
-        decode = answer_decoder(self._invocation, self._journal, serde, "the answer")
-        future = self._future(decode, lambda: self._close(index))
+        reader = MessageReader(self._invocation, self._journal, serde, source=AWAKEABLE, what="the answer")
+        future = self._future(reader.decode, lambda: self._close(index))
+        future.reader = reader
         future.decode_failure = lambda failure: unanswered(failure.message, DECLINED)
         index = self._journal.awakeable(future, drawn_index)
         future.awakeable_id = encode_awakeable_id(self._invocation.raw_id, index)

@@ -92,6 +92,8 @@ VALIDATION_RULES = 6
 """An update that has to wait for its turn meets its validator before that too; see `features.updates`."""
 CODED_ERROR_RULES = 6
 """A codec also encodes the messages of errors; see `attempt.coded_errors`."""
+SET_ASIDE_RULES = 6
+"""A signal, an answer or an event that does not fit its type is set aside, and raises nothing; see `messages`."""
 CURRENT_RULES = 6
 
 

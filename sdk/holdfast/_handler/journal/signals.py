@@ -7,6 +7,8 @@ has dropped, as after ``asyncio.wait`` with a timeout, therefore takes none. Und
 Futures that are created together, with no notification in between, may be read in any order: each passes over one
 signal for each earlier one that the handler has not touched yet. Those signals stay available.
 
+A future's `Reader` may set a signal aside. That signal counts as read, and the future takes the next one.
+
 An awakeable is completed once, by its id; a name can receive many signals. A checkpoint restarts the handler with an
 empty journal, so it must record which signals were consumed.
 """
@@ -16,17 +18,22 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from itertools import chain
 
 import msgspec
 
-from holdfast._handler.journal.waiter import AnswerWaiter, SignalWaiter, UpdateWaiter, Waiter
+from holdfast._handler.journal.waiter import AnswerWaiter, ExpectedType, SignalWaiter, UpdateWaiter, Waiter
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.mistyped_messages import EXPECTED_BYTES_MAX
 from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import SIGNAL_CANCEL, MessageType, encode_frame
 
 SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""
+_Expectations = tuple[tuple[int | str, ExpectedType], ...]
+"""The types with which the handler waits, each with the index of its awakeable or the name of its signal."""
+_EXPECTED_FRAMING_BYTES = 16
 
 
 class NamedSignals:
@@ -37,21 +44,20 @@ class NamedSignals:
         "_available",
         "_created_at",
         "_futures",
+        "_set_aside",
         "_taken",
         "_untouched",
         "_waiting",
         "is_lazy",
-        "latest",
     )
 
     def __init__(self, is_lazy: bool) -> None:
         self.is_lazy = is_lazy
         """Whether a future takes a signal only while it is read; false under `FUTURE_RULES`."""
-        self.latest = 0
-        """The position of the signal that a future took last, or is decoding."""
         self._arrived = 0
         self._available: deque[tuple[int, pb.Notification]] = deque()  # Each with its position among those arrived.
         self._taken: dict[int, SignalWaiter] = {}  # By the position of its signal.
+        self._set_aside: set[int] = set()  # The positions of these signals.
         self._futures = 0
         self._waiting: dict[int, tuple[_Source, SignalWaiter]] = {}  # The futures that expect a signal, by number.
         self._created_at = -1  # `Journal.delivered` when the latest future was created.
@@ -87,13 +93,24 @@ class NamedSignals:
         if not self._available or not waiter.is_pending:
             return
         passed_over = sum(number < source.number for number in source.untouched)
-        if passed_over < len(self._available):
+        while passed_over < len(self._available):
             position, signal = self._available[passed_over]
             del self._available[passed_over]
-            self._taken[position], self.latest = waiter, position
-            waiter.noticed = self.is_lazy or waiter.awaited
-            waiter.source = None
-            waiter.complete(signal)
+            if waiter.reader.accepts(signal, position):
+                self._taken[position] = waiter
+                waiter.noticed = self.is_lazy or waiter.awaited
+                waiter.source = None
+                waiter.complete(signal)
+                return
+            self._set_aside.add(position)
+
+    def expected(self) -> ExpectedType | None:
+        """Return the type with which the next signal is certain to be read, if a future awaits it."""
+        awaited = [(source, waiter) for source, waiter in self._waiting.values() if waiter.awaited]
+        if any(number < source.number for source, _ in awaited for number in source.untouched):
+            return None
+        types = {waiter.reader.expected for _, waiter in awaited}
+        return types.pop() if len(types) == 1 else None
 
     def awaited(self) -> list[SignalWaiter]:
         self._drop_idle()
@@ -106,7 +123,7 @@ class NamedSignals:
 
     def read_positions(self) -> set[int]:
         """Return the positions of the signals that the handler has awaited or inspected since they arrived."""
-        return {position for position, waiter in self._taken.items() if waiter.noticed}
+        return {position for position, waiter in self._taken.items() if waiter.noticed} | self._set_aside
 
     def count_unread(self) -> int:
         return self._arrived - len(self.read_positions())
@@ -136,12 +153,14 @@ class Signals:
     """Matches incoming signals with the handler's waiters, and buffers whichever comes first."""
 
     __slots__ = (
+        "_answer_counts",
         "_answered",
         "_asked",
         "_awakeables",
         "_early_awakeables",
         "_is_lazy",
         "_named",
+        "_named_count",
         "_promises",
         "_read_answers",
         "_reported",
@@ -155,10 +174,12 @@ class Signals:
         self._awakeables: dict[int, AnswerWaiter] = {}
         self._read_answers: list[int] = []
         self._answered: dict[int, AnswerWaiter | None] = {}  # Answered while not awaited; None if it had given up.
-        self._early_awakeables: dict[int, pb.Notification] = {}
+        self._early_awakeables: dict[int, list[pb.Notification]] = {}
+        self._answer_counts = Counter[int]()  # By awakeable, the answers that were set aside.
+        self._named_count = 0  # The named signals that were delivered.
         self._named: dict[str, NamedSignals] = {}
         self._asked: dict[str, NamedSignals] = {}  # In the order of their first wait, on which replay may depend.
-        self._reported: SignalIds = ((), ())  # The awaited signals that the node last learned of.
+        self._reported: tuple[SignalIds, _Expectations, int] = ((), ()), (), 0  # What the node last learned.
         self._updates: deque[pb.Notification] = deque()
         """The signals that are updates, until the run takes them from here."""
         self._update_waiter: UpdateWaiter | None = None
@@ -172,11 +193,12 @@ class Signals:
         if signal.HasField("update"):
             self._add_update(signal)
         elif not signal.HasField("signal_id"):
+            self._named_count += 1
             self._of_name(signal.signal_name).add_signal(signal)
-        elif (awakeable := self._awakeables.pop(signal.signal_id, None)) is not None:
-            self._answer(awakeable, signal)
+        elif signal.signal_id in self._awakeables:
+            self._answer(signal)
         else:
-            self._early_awakeables.setdefault(signal.signal_id, signal)
+            self._early_awakeables.setdefault(signal.signal_id, []).append(signal)
 
     def _add_update(self, signal: pb.Notification) -> None:
         if not signal.update.withdraws:
@@ -188,13 +210,17 @@ class Signals:
 
     def wait_for_awakeable(self, index: int, waiter: AnswerWaiter) -> None:
         self.waiters_created += 1
-        early = self._early_awakeables.pop(index, None)
-        if early is None:
-            self._awakeables[index] = waiter
-        else:
-            self._answer(waiter, early)
+        self._awakeables[index] = waiter
+        for early in self._early_awakeables.pop(index, ()):
+            if index in self._awakeables:
+                self._answer(early)
 
-    def _answer(self, waiter: AnswerWaiter, signal: pb.Notification) -> None:
+    def _answer(self, signal: pb.Notification) -> None:
+        waiter = self._awakeables[signal.signal_id]
+        if not (waiter.done() or waiter.reader.accepts(signal, self._answer_counts[signal.signal_id])):
+            self._answer_counts[signal.signal_id] += 1
+            return
+        del self._awakeables[signal.signal_id]
         if waiter.done():
             self._answered[signal.signal_id] = None
         elif waiter.awaited:
@@ -220,10 +246,6 @@ class Signals:
         """Tell the node in the end if the handler has not read the result of this wait for a promise."""
         self._promises[completion_id] = waiter
 
-    def latest_position(self, name: str) -> int:
-        """Return how many signals of that name have arrived before the one that was taken last."""
-        return self._of_name(name).latest
-
     def _of_name(self, name: str) -> NamedSignals:
         named = self._named.get(name)
         if named is None:
@@ -246,23 +268,42 @@ class Signals:
             names = (*names, UPDATE_SIGNAL)
         return tuple(indexes), names
 
+    def _expectations(self, awaited: SignalIds) -> _Expectations:
+        """Return the types of these waits, as far as they are known and fit into `EXPECTED_BYTES_MAX`."""
+        found: list[tuple[int | str, ExpectedType]] = []
+        room = EXPECTED_BYTES_MAX
+        for key in chain[int | str](*awaited):
+            if isinstance(key, int):
+                expected, size = self._awakeables[key].reader.expected, _EXPECTED_FRAMING_BYTES
+            else:
+                named, size = self._asked.get(key), _EXPECTED_FRAMING_BYTES + len(key.encode())
+                expected = None if named is None else named.expected()
+            if expected is not None:
+                if (room := room - size - len(expected.json_schema)) < 0:
+                    break
+                found.append((key, expected))
+        return tuple(found)
+
     def suspension(self, completions: Iterable[int]) -> pb.SuspensionMessage:
         """Build the message that lets these completions, the awaited signals or a cancellation wake the handler."""
-        awakeables, names = self.awaited_ids()
+        awakeables, names = awaited = self.awaited_ids()
         return pb.SuspensionMessage(
             waiting_completions=completions,
             waiting_signals=[SIGNAL_CANCEL, *awakeables],
             waiting_named_signals=names,
             validates_updates=self._update_waiter is not None and self._update_waiter.validates,
+            expected=_as_messages(self._expectations(awaited)),
         )
 
     def take_report(self) -> list[bytes]:
-        """Return the frame that lists the awaited signals, unless the node knows them."""
+        """Return the frame that lists the awaited signals and their types, unless the node knows them."""
         awaited = self.awaited_ids()
-        if awaited == self._reported:
+        expected = self._expectations(awaited) if any(awaited) else ()
+        report = awaited, expected, self._named_count if expected else 0
+        if report == self._reported:
             return []
-        self._reported = awaited
-        return [_awaiting_frame(awaited)]
+        self._reported = report
+        return [_awaiting_frame(*report)]
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which signals and answers the handler has awaited or inspected since they arrived."""
@@ -292,8 +333,18 @@ class Signals:
         return Counter({name: named.count_unread() for name, named in self._named.items()})
 
 
+def _as_messages(expectations: _Expectations) -> Iterator[pb.ExpectedValue]:
+    for key, (schema, enforces) in expectations:
+        if isinstance(key, int):
+            yield pb.ExpectedValue(signal_id=key, json_schema=schema, enforces=enforces)
+        else:
+            yield pb.ExpectedValue(signal_name=key, json_schema=schema, enforces=enforces)
+
+
 @lru_cache(maxsize=64)
-def _awaiting_frame(ids: SignalIds) -> bytes:
-    """Encode the frame that shows operators which signals a handler awaits, which the journal does not record."""
-    future = pb.Future(waiting_signals=ids[0], waiting_named_signals=ids[1])
+def _awaiting_frame(ids: SignalIds, expected: _Expectations, signals_seen: int) -> bytes:
+    """Encode the frame that tells the node which signals a handler awaits, which the journal does not record."""
+    future = pb.Future(
+        waiting_signals=ids[0], waiting_named_signals=ids[1], expected=_as_messages(expected), signals_seen=signals_seen
+    )
     return encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(awaiting_on=future).SerializeToString())

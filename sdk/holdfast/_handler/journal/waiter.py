@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from holdfast_proto import protocol_pb2 as pb
 
@@ -21,6 +21,28 @@ class Waiter(Protocol):
     def fail(self, error: BaseException) -> None: ...
 
 
+class ExpectedType(NamedTuple):
+    """The fields of an `ExpectedValue` that describe a type."""
+
+    json_schema: str
+    enforces: int
+
+
+class Reader(Protocol):
+    """Reads the messages that are offered to one future."""
+
+    @property
+    def expected(self) -> ExpectedType | None:
+        """What a node may demand of a message for it; None if only the handler can tell."""
+        ...
+
+    def accepts(self, sent: pb.Notification, position: int) -> bool:
+        """Return whether the future is to be completed with this message. Otherwise the message is used up.
+
+        ``position`` is the number of earlier signals with its name or its index."""
+        ...
+
+
 class UpdateWaiter(Waiter, Protocol):
     """The recipient of a run's updates."""
 
@@ -35,6 +57,8 @@ class AnswerWaiter(Waiter, Protocol):
 
     noticed: bool
     """Whether the handler has awaited or inspected it since it was completed."""
+    reader: Reader
+    """Only an awakeable has one."""
 
     def done(self) -> bool: ...
 
@@ -46,6 +70,7 @@ class SignalWaiter(Waiter, Protocol):
 
     noticed: bool
     """Whether the handler has awaited or inspected the signal since it arrived."""
+    reader: Reader
     source: SignalSource | None
     """Where it asks for its signal when the handler reads or awaits it; None if it does not have to ask."""
 

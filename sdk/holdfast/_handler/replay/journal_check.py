@@ -147,6 +147,8 @@ class JournalCheck:
             if end == "waits" and journal.suspended_on.waiting_named_signals and self._last_signal in journal.unread:
                 return f'it has received signal "{self._last_signal}", but with this code {message}'
             return ""
+        if journal.newly_set_aside:  # Its earlier code has read it, or else it would not have suspended here.
+            return f'it has read the message "{journal.newly_set_aside}", which does not fit the type in this code'
         if journal.goes_on_with_marker:
             return ""  # The code says how it treats the invocations that have come this far.
         awaited = journal.suspended_on if journal.closed else journal.suspension()  # A step may be due meanwhile.

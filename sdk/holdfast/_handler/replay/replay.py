@@ -172,6 +172,7 @@ class TracedJournal(Journal):
         "goes_on_with_marker",
         "has_unrecorded_draws",
         "lines",
+        "newly_set_aside",
     )
 
     def __init__(self, invocation_id: str, command_bytes_max: int) -> None:
@@ -181,6 +182,8 @@ class TracedJournal(Journal):
         """The first command that is not recorded."""
         self.goes_on_with_marker = False
         """Whether that command is a marker; see `Journal.patched`."""
+        self.newly_set_aside = ""
+        """The name of the signal or the event that this command sets aside, if it does."""
         self.has_unrecorded_draws = False
         """Whether random values were drawn before a step for which an earlier SDK has not recorded that."""
         self._results: dict[int, protocol_pb2.Notification] = {}
@@ -249,6 +252,8 @@ class TracedJournal(Journal):
             line.result = self._result(COMMAND_MESSAGES[code].FromString(recorded))
         elif self.first_new is None:
             self.first_new = line
+            if isinstance(message, protocol_pb2.SetAsideCommandMessage):
+                self.newly_set_aside = message.name
             self.goes_on_with_marker = isinstance(
                 message, protocol_pb2.SleepCommandMessage
             ) and message.name.startswith(PATCHED)

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from holdfast._calls.wire import Decode, from_failure
-from holdfast._handler.journal.waiter import SignalSource
+from holdfast._handler.journal.waiter import Reader, SignalSource
 from holdfast._handler.runners.cleanup_code import CleanupCall
 from holdfast._handler.runners.framework_runs import FrameworkRun
 from holdfast.context import Awakeable, CallFuture, Future
@@ -102,6 +102,7 @@ class AnswerFuture(DurableFuture[T]):
     """The future of an awakeable or a promise. The node lists a result that was not noticed as unconsumed."""
 
     noticed = False
+    reader: Reader
 
     @abstractmethod
     def cancelled(self) -> bool: ...
@@ -111,6 +112,7 @@ class SignalFuture(DurableFuture[T]):
     """The future of a named signal. A checkpoint delivers the signal again unless the handler has noticed it."""
 
     noticed = False
+    reader: Reader
     source: SignalSource | None = None
 
     @property

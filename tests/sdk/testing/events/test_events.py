@@ -363,18 +363,17 @@ async def test_a_wait_that_times_out_or_is_cancelled_is_deleted_at_once(replay: 
         assert tables_with_rows(engine) == []
 
 
-async def test_a_value_of_another_type_fails_the_wait_and_the_next_wait_goes_on() -> None:
+async def test_concurrent_waits_pass_over_a_value_of_another_type() -> None:
     async def wait(ctx: Context) -> list[int]:
-        with pytest.raises(TerminalError) as error:
-            await ctx.wait_for(tick["k"])
-        return [error.value.code, await ctx.wait_for(tick["k"])]
+        return sorted(await asyncio.gather(ctx.wait_for(tick["k"]), ctx.wait_for(tick["k"])))
 
     app, handler = served(wait)
     async with Engine([app]) as engine:
         run = await engine.send(handler)
         await engine.publish(Event("tick", str)["k"], "one")
         await engine.publish(tick["k"], 2)
-        assert await run.result() == [400, 2]
+        await engine.publish(tick["k"], 3)
+        assert await run.result() == [2, 3]
 
 
 # ------------------------------------------------------------ cancellation

@@ -68,6 +68,7 @@ function pagesOf({ kind, circumstance, service, handler, source, schedule, limit
 		case "queue_stuck":
 			return { "Show what runs": "invocations?status=running" };
 		case "hanging":
+		case "set_aside":
 			return { "Show one": first };
 		case "saga_waiting":
 		case "retry_waiting":

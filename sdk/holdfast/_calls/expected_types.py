@@ -1,0 +1,41 @@
+"""Describes to a node which values a wait for a signal or an awakeable is certain not to read.
+
+The node refuses those in the handler's place, so the description must admit whatever the type would convert or repair.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, cast
+
+from holdfast._calls.enforced import enforced_by
+from holdfast._values.changes import cached_by_class
+from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde
+from holdfast.serde import JsonSerde, has_exact_names, schema_text
+from holdfast_proto.endpoint_pb2 import Payload
+
+_SCALARS = ["boolean", "integer", "number", "string"]
+
+
+@cached_by_class
+def expected_of(serde: Any) -> tuple[str, int] | None:
+    """Return a JSON schema and its `Payload.enforces`, or None if only the serde can tell what it reads."""
+    if serde.__class__ not in (JsonSerde, PydanticSerde, AdapterSerde):
+        return None
+    schema, enforces = schema_text(serde), enforced_by((serde,))
+    if not schema or "contentEncoding" in schema:  # Bytes may be sent as they are.
+        return None
+    if serde.__class__ is JsonSerde and not serde.reads_models:
+        return schema, enforces
+    if enforces == Payload.TYPES or not has_exact_names(serde):
+        return None
+    return json.dumps(json.loads(schema, object_hook=_allow_conversions), separators=(",", ":")), Payload.TYPES
+
+
+def _allow_conversions(part: dict[str, Any]) -> dict[str, Any]:
+    """Pydantic converts scalars into each other, and reads a named tuple from an object."""
+    if part.get("type") in _SCALARS:
+        part["type"] = _SCALARS
+    elif isinstance(cast("object", part.get("prefixItems")), list):
+        part["type"] = ["array", "object"]
+    return part

@@ -1,0 +1,157 @@
+"""Reads the signals, answers and events that a handler waits for, and decides about those that it can't read.
+
+A value of the wrong type is its sender's mistake, so it is *set aside*: a command records that, the node lists the
+message, and the wait goes on. A replay takes the decision from the journal. Otherwise a release that changes the type
+would read a message that the run has passed over. One that it can't read, and that the run has used, is a mismatch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from holdfast._calls.expected_types import expected_of
+from holdfast._calls.wire import utf8_safe
+from holdfast._handler.attempt.invocation import Invocation
+from holdfast._handler.attempt.received import stable
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import SET_ASIDE_RULES
+from holdfast._handler.journal.waiter import ExpectedType
+from holdfast._sdk_logger import SdkLogger
+from holdfast.errors import AttemptStopped, TerminalError
+from holdfast.serde import Serde, type_name
+from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.mistyped_messages import PROBLEM_CHARACTERS_MAX
+from holdfast_proto.journal.framing import MessageType
+
+logger = SdkLogger()
+AWAKEABLE = "awakeable"
+"""The source of the readings of all awakeables."""
+
+
+class MessageReader:
+    """The `Reader` of one future. `decode` is that future's decoder, and gives it what `accepts` has read."""
+
+    __slots__ = (
+        "_created_after",
+        "_error",
+        "_event",
+        "_invocation",
+        "_journal",
+        "_serde",
+        "_source",
+        "_value",
+        "_what",
+    )
+
+    def __init__(
+        self, invocation: Invocation, journal: Journal, serde: Serde[Any], *, source: str, what: str, event: str = ""
+    ) -> None:
+        """``source`` is as in `stable`. ``what`` describes the message for errors, and ``event`` is an event's name."""
+        self._invocation = invocation
+        self._journal = journal
+        self._serde = serde
+        self._source = source
+        self._what = what
+        self._event = event
+        self._created_after = journal.position
+        self._value: Any = None
+        self._error: Exception | None = None
+
+    @property
+    def expected(self) -> ExpectedType | None:
+        found = expected_of(self._serde) if self._journal.rules >= SET_ASIDE_RULES else None
+        return None if found is None else ExpectedType(*found)
+
+    def accepts(self, sent: pb.Notification, position: int, wait_again: Callable[[], None] | None = None) -> bool:
+        """``wait_again`` issues the commands that must follow if the message is set aside."""
+        if sent.HasField("failure"):
+            return True
+        misfit = self._read(sent)
+        if self._journal.rules < SET_ASIDE_RULES:
+            if misfit is not None:
+                self._error = self._as_error(misfit, sent, position)
+            return True
+        if misfit is None and not self._journal.commands_left:
+            return True
+        command = pb.SetAsideCommandMessage(name=self._event or sent.signal_name, position=position)
+        if sent.HasField("completion_id"):
+            command.wait = sent.completion_id
+        elif sent.HasField("signal_id"):
+            command.signal_id = sent.signal_id
+        # If the attempt must stop, the journal keeps the reason. The caller may be delivering, and can't raise it.
+        with suppress(AttemptStopped), _issuing(self._journal):
+            if misfit is None and not _is_next(command, self._journal):
+                return True
+            self._set_aside(command, misfit)
+            if wait_again is not None:
+                wait_again()
+        return False
+
+    def decode(self, _: pb.Notification) -> Any:
+        if self._error is not None:
+            try:
+                raise self._error
+            finally:
+                self._error = None  # Its traceback holds this frame.
+        value, self._value = self._value, None
+        return value
+
+    def _read(self, sent: pb.Notification) -> Exception | None:
+        """Return the error if the value does not fit. Keep the value, or any other error, for `decode`."""
+        serde = stable(self._journal, self._source, sent.signal_id or None, self._serde)
+        self._value = self._error = None
+        try:
+            self._value = serde.deserialize(sent.value.content)
+        except (ValueError, TypeError, TerminalError) as error:
+            return error
+        except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the awaiter gets it
+            self._error = error
+        return None
+
+    def _set_aside(self, command: pb.SetAsideCommandMessage, misfit: Exception | None) -> None:
+        problem = f"it does not fit the type that the handler asks for, {type_name(self._serde)}"
+        detail = f": {misfit}" if self._invocation.payloads is None else ""  # It may quote what a codec hides.
+        command.problem = utf8_safe((problem + detail)[:PROBLEM_CHARACTERS_MAX])
+        if self._journal.command(MessageType.SET_ASIDE, command, b"") is None:
+            extra = {"holdfast": (self._invocation, True)}
+            logger.warning("%s was set aside, and the wait goes on: %s", self._what, problem, extra=extra)
+
+    def _as_error(self, misfit: Exception, sent: pb.Notification, position: int) -> Exception:
+        """Return what the await raises under earlier rules. If that ends the handler, the node advises on a repair."""
+        error = misfit
+        if not isinstance(misfit, TerminalError):
+            problem = f"{self._what} does not fit the type that the handler asks for, {type_name(self._serde)}"
+            error = TerminalError(f"{problem}: {misfit}", code=400)
+            error.__cause__ = misfit
+        if sent.HasField("completion_id"):
+            message = pb.MistypedMessage(completion_id=sent.completion_id)
+        elif sent.HasField("signal_id"):
+            message = pb.MistypedMessage(signal_id=sent.signal_id, created_after=self._created_after)
+        else:
+            message = pb.MistypedMessage(signal_name=sent.signal_name, position=position)
+        self._invocation.error_origins.note_mistyped(error, message)
+        return error
+
+
+def _is_next(command: pb.SetAsideCommandMessage, journal: Journal) -> bool:
+    """Return whether the next recorded command sets the same message aside."""
+    code, body = journal.peek() or (None, b"")
+    if code != MessageType.SET_ASIDE:
+        return False
+    recorded = pb.SetAsideCommandMessage.FromString(body)
+    return all(getattr(recorded, each) == getattr(command, each) for each in ("wait", "signal_id", "name", "position"))
+
+
+@contextmanager
+def _issuing(journal: Journal) -> Generator[None]:
+    """Own the journal also while a ``def`` handler is blocked, which is when its messages are delivered."""
+    if journal.owner:
+        yield
+        return
+    journal.enter()
+    try:
+        yield
+    finally:
+        journal.leave()

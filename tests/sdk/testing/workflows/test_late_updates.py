@@ -132,6 +132,20 @@ async def test_an_update_is_judged_when_the_one_before_it_is_killed(main: Any) -
         assert await code_of(late.result(timeout=5)) == 400
 
 
+async def test_updates_that_were_queued_for_stages_in_a_row_get_their_turns() -> None:
+    async def main(ctx: WorkflowContext, pause: int) -> list[str]:
+        await ctx.sleep("1m")
+        return await tranches(ctx, pause)
+
+    loan = Loan(main)
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"], 0)
+        await engine.send(loan.run["paused"], DAY)
+        sent = [await engine.send(loan.approve[key], who) for key in ("k", "paused") for who in ("ann", "bob")]
+        assert await run.result(timeout=None) == ["ann", "bob"]
+        assert await code_of(sent[-1].result(timeout=5)) == 400
+
+
 async def test_a_validator_gets_the_latest_variables_of_its_type() -> None:
     async def main(ctx: WorkflowContext) -> None:
         for variables in (Survey(["nobody"]), Review(), Survey()):

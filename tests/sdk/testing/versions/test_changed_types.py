@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from holdfast import Context, ObjectContext, Service, TerminalError, VirtualObject, saga
+from holdfast import Context, ObjectContext, Service, VirtualObject, saga
 from holdfast.testing import Engine, HandlerFailed
 
 undone: list[str] = []
@@ -166,24 +166,16 @@ async def test_input_that_new_code_rejects_waits_for_corrected_code() -> None:
         assert await run.result() == "Hello Ada"
 
 
-async def test_invalid_signal_or_awakeable_value_is_a_catchable_error() -> None:
-    """The value can never be corrected, so it must not block the invocation and its object's key."""
+async def test_a_handlers_invalid_signal_or_answer_is_set_aside() -> None:
     service = Service("door")
 
     @service.handler
-    async def asks(ctx: Context) -> list[str]:
-        floor, answer, errors = ctx.signal("floor", int), ctx.awakeable(int), list[str]()
-        ctx.send_signal(ctx.id, "floor", "top")
-        ctx.resolve_awakeable(answer.id, "up")
-        for future in (floor, answer):
-            try:
-                await future
-            except TerminalError as error:
-                errors.append(f"{error.code} {error}".partition(":")[0])
-        return errors
+    async def asks(ctx: Context) -> list[int]:
+        floor, answer = ctx.signal("floor", int), ctx.awakeable(int)
+        for value in ("top", 7):
+            ctx.send_signal(ctx.id, "floor", value)
+            ctx.resolve_awakeable(answer.id, value)
+        return [await floor, await answer]
 
     async with Engine([service]) as engine:
-        assert await engine.call(asks) == [
-            "400 signal 'floor' does not fit the type that the handler asks for, int",
-            "400 the awakeable's value does not fit the type that the handler asks for, int",
-        ]
+        assert await engine.call(asks) == [7, 7]

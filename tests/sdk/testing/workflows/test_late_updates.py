@@ -161,6 +161,21 @@ async def test_a_validator_gets_the_latest_variables_of_its_type() -> None:
         assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
 
 
+async def test_a_validator_without_hints_does_not_refuse_for_the_variables_of_another_stage() -> None:
+    async def main(ctx: WorkflowContext) -> list[str]:
+        await ctx.handle_updates([], timeout="1m")
+        await ctx.sleep("1h")
+        await ctx.handle_updates(review := Review(), until=lambda: review.by)
+        return review.by
+
+    loan = Loan(main, lambda review, who: not review.by)
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"])
+        await engine.advance("2m")
+        await engine.call(loan.approve["k"], "ann", timeout=None)
+        assert await run.result() == ["ann"]
+
+
 @both_kinds
 @pytest.mark.parametrize("validator", [None, lambda review, who: who == "last"], ids=["removed", "stricter"])
 async def test_a_replay_keeps_the_decisions_of_another_validator(main: Any, validator: Any) -> None:

@@ -869,8 +869,8 @@ class SharedContext(Context):
         """Read the value stored under ``name``, or ``default`` if there is none. ``type`` is the value's type, or a
         `Serde`.
 
-        State of the type ``bytes | None`` reads ``b"null"`` as ``None``. To avoid that, read it as ``bytes``, and clear
-        it instead of storing ``None``.
+        A later ``ctx.set`` of this name pauses the run if this type would lose a subclass's fields or a key, or if it
+        is ``bytes | None`` and the value is ``b"null"``, which would be read as ``None``.
         """
 
     @abstractmethod

@@ -5,7 +5,7 @@ pydantic models go through pydantic. Dataclasses, TypedDicts, msgspec structs, e
 collections of these need no configuration. For any other type, pass a `Serde` to the handler's decorator.
 
 A value is read back with its declared type and with its dicts in their order, or it is refused when it is written.
-A part without a declared type is read as plain JSON.
+A part without a declared type is read as plain JSON, except that its dicts keep the classes of their keys.
 """
 
 from __future__ import annotations
@@ -25,14 +25,16 @@ from typing import Any, Generic, Protocol, TypeVar, get_origin, runtime_checkabl
 import msgspec
 import msgspec.inspect
 
-from holdfast._values.changes import SCALARS, check_for, rebuilds_with_code
+from holdfast._values.changes import SCALARS, LossyValue, check_for, rebuilds_with_code
 from holdfast._values.dates import SCHEMA_FORMATS, standard_date_class
+from holdfast._values.hints import is_exact_hint
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
 from holdfast._values.mode import MODE
-from holdfast._values.nested_bytes import BASE64_MARK, BINARY, holds_bytes
+from holdfast._values.nested_bytes import BINARY, holds_bytes
+from holdfast._values.notes import noted, restored
 from holdfast._values.open_types import Kept, check_kept, kept_by
 from holdfast._values.order import Encoder
-from holdfast._values.parts import container_of, place_of_error
+from holdfast._values.parts import BUILTINS, container_of, is_plain_json, place_of_error
 from holdfast._values.pydantic_aliases import has_aliases
 from holdfast._values.pydantic_serde import (
     AdapterSerde,
@@ -41,8 +43,10 @@ from holdfast._values.pydantic_serde import (
     is_pydantic,
     validate_model,
 )
+from holdfast._values.subclasses import check_own_fields
 from holdfast._values.unset_fields import MARK, read_with_unset
 from holdfast.errors import InvalidValue
+from holdfast_proto.values.notes import BASE64_MARK, NOTE_ENDINGS
 
 T = TypeVar("T")
 _Defaults = dict[type, tuple[dict[str, Any], set[str]]]
@@ -85,6 +89,10 @@ class Serde(Protocol[T]):
     ``classes:``, it stays a date in a field that a subclass has added, and in a pydantic model that has a union of
     several types or an excluded field. A value that JSON can't hold at all, such as a DataFrame, also comes back
     unchanged.
+
+    **Keys and time zones.** If a value has a ``ZoneInfo``, or a dict whose keys are numbers, UUIDs or dates, its JSON
+    ends in white space that notes this. HTTP callers don't get it. A datetime keeps only its offset if its zone is of
+    another class, is unknown to the reader's system, or has changed its rules for that time.
 
     **Tables** are recorded as compressed Arrow, and the size limit applies to the compressed form. NumPy arrays, and
     pandas' columns of the types ``object`` and ``category``, are not compressed.
@@ -171,9 +179,13 @@ class JsonSerde(Generic[T]):
             )
 
     @cached_property
-    def _kept(self) -> Kept:
+    def kept(self) -> Kept:
         """This is found lazily, when the forward references of nested models can be resolved."""
         return kept_by(self.type_hint)
+
+    @cached_property
+    def _is_exact(self) -> bool:
+        return is_exact_hint(self.type_hint)
 
     def serialize(self, value: T) -> bytes:
         if type(value) in self.unchanged:
@@ -195,20 +207,25 @@ class JsonSerde(Generic[T]):
             raise InvalidValue(f"{error} - at `{place_of_error(value, self._encode)}`") from None
         except (ValueError, OverflowError, RecursionError) as error:
             raise InvalidValue(str(error)) from None
+        is_plain = not self._is_exact and is_plain_json(value, BUILTINS)
+        if not (self._is_exact or is_plain):
+            data = self._noted(value, data)
         if self._omitted_fields:
             self._check_private_fields(value, data)
         if self._change_check is not None:
             self._change_check.check(value, data, self.deserialize)
         elif self._empty_is_none and type(value) not in SCALARS:
             _check_by_own_classes(value)
-        if self._kept:
-            check_kept(self._kept, self.type_hint, value, data, self.deserialize)
+        if self.kept and not (is_plain and self.kept is Kept.KEYS):
+            check_kept(self.kept, self.type_hint, value, data, self.deserialize)
         return data
 
+    def _noted(self, value: T, data: bytes) -> bytes:
+        return noted(value, data)
+
     def deserialize(self, data: bytes) -> T:
-        if self.reads_models and data.find(MARK) >= 0:
-            return read_with_unset(data, self._read)
-        return self._read(data)
+        value = read_with_unset(data, self._read) if self.reads_models and data.find(MARK) >= 0 else self._read(data)
+        return restored(value, self.type_hint, data) if data.endswith(NOTE_ENDINGS) else value
 
     def _read(self, data: bytes) -> T:
         try:
@@ -231,10 +248,10 @@ class JsonSerde(Generic[T]):
     def _check_private_fields(self, value: T, data: bytes) -> None:
         problem = f"it would not arrive unchanged: JSON omits the private field {self._omitted_fields}; make it public"
         try:
-            restored = self.deserialize(data)
+            read = self.deserialize(data)
         except InvalidValue as error:
             raise InvalidValue(f"{problem} ({error})") from None
-        if _loses_private_field(value, restored):
+        if _loses_private_field(value, read):
             raise InvalidValue(problem)
 
     def json_schema(self) -> dict[str, Any] | None:
@@ -263,12 +280,23 @@ class _OwnClassSerde(JsonSerde[Any]):
 
     def __init__(self) -> None:
         super().__init__(Any)
-        self._encode = _encode_and_mark
+        self._encode = _TYPED_ENCODER.in_order
+
+    def _noted(self, value: Any, data: bytes) -> bytes:
+        if MODE.get().refuses_losses:
+            check_own_fields(value, _serde_if_any, lambda part: _marked(part, self._encode(part)[0]))
+        return noted(value, _marked(value, data))
 
 
-def _encode_and_mark(value: Any) -> tuple[bytes, bool]:
-    data, may_hold_float = _TYPED_ENCODER.in_order(value)
-    return data + BASE64_MARK if holds_bytes(value) and not MODE.get().sorts_dicts else data, may_hold_float
+def _serde_if_any(kind: type) -> Serde[Any] | None:
+    try:
+        return serde_for(kind)
+    except (InvalidValue, NameError):
+        return None  # No reader can name this class.
+
+
+def _marked(value: Any, data: bytes) -> bytes:
+    return data + BASE64_MARK if holds_bytes(value) and not MODE.get().sorts_dicts else data
 
 
 class BytesSerde:
@@ -391,11 +419,9 @@ def _check_by_own_classes(value: Any) -> None:
                 if type(member) not in SCALARS:
                     _check_by_own_classes(member)
     elif rebuilds_with_code(kind) and not is_pydantic(kind):  # `dump_model` checks pydantic's classes.
-        try:
-            serde = serde_for(kind)
-        except (InvalidValue, NameError):
-            return  # No reader can name this class.
-        serde.serialize(value)
+        serde = _serde_if_any(kind)
+        if serde is not None:
+            serde.serialize(value)
 
 
 def types_in(serde: JsonSerde[Any]) -> Iterator[Any]:
@@ -495,8 +521,10 @@ def _coerce(value: Any, kind: type) -> Any:
     if kind is int and (value is True or value is False or (type(value) is float and value.is_integer())):
         return int(value)
     if kind is str and isinstance(value, bytes | bytearray | memoryview):
-        # This only warns, because existing programs rely on it and their journals contain it.
-        warnings.warn("expected str, got bytes, which arrive as base64; call `.decode()` on them", stacklevel=2)
+        problem = "expected str, got bytes, which arrive as base64; call `.decode()` on them"
+        if MODE.get().refuses_losses:
+            raise LossyValue(problem)
+        warnings.warn(problem, stacklevel=2)
     return value  # pyright: ignore[reportUnknownVariableType]
 
 

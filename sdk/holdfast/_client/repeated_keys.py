@@ -11,12 +11,13 @@ from collections.abc import Callable
 from holdfast._client.connection import CodedConnection, Connection
 from holdfast._values.order import sorting_dicts
 from holdfast_proto.values.bodies import digest_of
+from holdfast_proto.values.notes import NOTE_ENDINGS
 
 
 def sorted_digest(connection: Connection, body: bytes, serialize: Callable[[], bytes]) -> bytes:
     """Return the ``sorted_digest`` of a request, which is empty if sorting changes nothing. ``serialize`` has returned
     ``body``."""
-    if b"{" not in body:
+    if b"{" not in body and not body.endswith(NOTE_ENDINGS):
         return b""
     with sorting_dicts():
         sorted_body = serialize()

@@ -19,7 +19,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 import msgspec
 
 from holdfast._values.json import format_type
-from holdfast._values.mode import MODE
+from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast.errors import InvalidValue
 
 T = TypeVar("T")
@@ -27,6 +27,10 @@ SCALARS = frozenset((str, int, float, bool, NoneType))
 _CONSTRUCTION_HOOKS = ("__post_init__", "__attrs_post_init__")
 _PYDANTIC_VALIDATORS = ("field_validators", "model_validators", "validators", "root_validators")
 _SEQUENCES = (list, tuple, deque)
+
+
+class LossyValue(InvalidValue):
+    """A reader would get another value. A handler that writes one is paused, because only other code can help."""
 
 
 def cached_by_class(function: Callable[[Any], T]) -> Callable[[Any], T]:
@@ -42,6 +46,30 @@ class ChangeCheck:
     def __init__(self, classes: list[type], runs_code: bool) -> None:
         self._classes = classes
         self._runs_code = runs_code
+
+    @property
+    def has_subclasses(self) -> bool:
+        """Any import may change this."""
+        return any(map(type.__subclasses__, self._classes))
+
+    def subclass_with(self, field: str) -> type | None:
+        """Return a subclass that adds this field to one of the type's classes, if there is one."""
+        pending = [kind for kind in self._classes if field not in field_names(kind)]
+        for kind in pending:  # The list grows.
+            if field in field_names(kind):
+                return kind
+            pending += type.__subclasses__(kind)
+        return None
+
+    def check_subclasses(self, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
+        """Raise LossyValue if reading ``data`` loses the fields of a subclass in ``value``."""
+        try:
+            restored = read(data)
+        except Exception:  # noqa: BLE001 - whoever reads the value reports that it does not fit its type
+            return
+        with in_mode(Mode.keeping_subclasses):
+            for change in _changes(value, restored, "$", compares_values=False):
+                raise LossyValue(change)
 
     def check(self, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
         """Raise InvalidValue if reading ``data`` loses or changes a part of ``value``."""

@@ -34,9 +34,9 @@ from holdfast._values.factories import (
     parts_by_step,
     typed_keys_in,
 )
-from holdfast._values.nested_bytes import mark_of
 from holdfast._values.parts import container_of
 from holdfast.errors import InvalidValue
+from holdfast_proto.values.notes import trailer_of
 
 _UNSET = object()
 _parse = msgspec.json.Decoder(float_hook=lambda number: msgspec.Raw(number.encode())).decode
@@ -182,7 +182,7 @@ def _restored(parts: Sequence[Part], data: bytes, serde: Any) -> Any:
             for key in part.member[:-1]:
                 holder = holder[key]
             holder[part.member[-1]] = msgspec.Raw(part.json)
-        data = msgspec.json.encode(plain) + mark_of(data)
+        data = msgspec.json.encode(plain) + trailer_of(data)
     value = serde.deserialize(data)
     keys: _Keys = {}
     for part in parts:

@@ -21,6 +21,10 @@ class Mode(msgspec.Struct, frozen=True):
     """Refuse a value that its declared class would read back as another one; see `changes`."""
     conversions: Literal["accept", "warn", "refuse"] = "warn"
     """What to do with a value that an open type converts; see `open_types`."""
+    refuses_losses: bool = True
+    """Raise LossyValue for what would otherwise be converted with a warning, or lose a subclass's fields."""
+    uses_notes: bool = True
+    """Write and read the `notes` on keys and time zones."""
     writes_relationships: bool = True
     writes_unset_fields: bool = True
     sorts_dicts: bool = False
@@ -33,11 +37,21 @@ class Mode(msgspec.Struct, frozen=True):
 
     def unchecked(self) -> Mode:
         """Return the mode for JSON that no Python type will read."""
-        return replace(self, checks_changes=False, conversions="accept", writes_relationships=False)
+        lenient = replace(self, checks_changes=False, conversions="accept", writes_relationships=False)
+        return lenient.tolerating_losses()
+
+    def tolerating_losses(self) -> Mode:
+        """Return the mode for a value that must not be refused, such as the result of finished work."""
+        return replace(self, refuses_losses=False)
+
+    def as_release_0_10(self) -> Mode:
+        """Return the mode that accepts, writes and reads what release 0.10 did."""
+        return replace(self, refuses_losses=False, uses_notes=False)
 
     def as_release_0_4(self) -> Mode:
         """Return the mode that accepts what release 0.4 accepted, and adds no members that it lacked."""
-        return replace(self, conversions="accept", writes_relationships=False, writes_unset_fields=False)
+        earlier = self.as_release_0_10()
+        return replace(earlier, conversions="accept", writes_relationships=False, writes_unset_fields=False)
 
     def sorted(self) -> Mode:
         """Return the mode that writes the very bytes of release 0.4."""

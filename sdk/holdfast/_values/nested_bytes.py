@@ -16,16 +16,15 @@ import msgspec
 
 from holdfast._values.changes import SCALARS, field_names
 from holdfast._values.parts import container_of
+from holdfast_proto.values.notes import BASE64_MARK
 
-BASE64_MARK = b" \t \t\t "
-"""Stored values end with this, so it must not change."""
 BINARY = (bytes, bytearray, memoryview)
 _lacks_binary = frozenset(BINARY).isdisjoint
 _WITHOUT_TEXT = (SCALARS - {str}).union(BINARY)
 
 
 def mark_of(data: bytes) -> bytes:
-    """Return what to append to JSON that is made from ``data``, so that its bytes are read in the same way."""
+    """Return what to append to a member of ``data``, so that its bytes are read in the same way."""
     return BASE64_MARK if data.endswith(BASE64_MARK) else b""
 
 

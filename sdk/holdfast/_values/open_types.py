@@ -1,7 +1,7 @@
-"""Warns about a value that its type leaves too open to be read back: JSON does not say what a key or a ``T`` was.
+"""Finds a value that its type leaves too open to be read back: JSON does not say what a ``T`` or an enum's key was.
 
-The reader gets what JSON makes of such a value, as under `Any`. A refusal would come after a step has acted, often for
-a part that nobody reads. Restoring the classes would break the programs that parse the string that a date has become.
+A step then records the value with its classes, and any other write is refused. Where neither is possible, as for a
+handler's result or in a journal of earlier rules, the reader gets what JSON makes of it, and the app logs a warning.
 The value is read back and compared only if it has a part that is not plain JSON.
 """
 
@@ -11,14 +11,14 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import is_dataclass
 from enum import IntEnum
-from types import UnionType
-from typing import Any, NamedTuple, TypeVar, Union, cast, get_args, get_origin
+from typing import Any, NamedTuple, TypeVar, cast, get_args, get_origin
 
 import msgspec
 
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.annotations import plain_function
-from holdfast._values.changes import SCALARS, field_names, member_hints
+from holdfast._values.changes import SCALARS, LossyValue, field_names, member_hints
+from holdfast._values.hints import has_open_keys
 from holdfast._values.json import format_type
 from holdfast._values.mode import MODE
 from holdfast._values.parts import PLAIN, TEXT, container_of, is_plain_json, members_of, parts_of
@@ -52,10 +52,8 @@ def _demands(hint: Any, seen: set[int], in_class: bool) -> Iterator[Kept]:
     arguments = get_args(hint)
     if (isinstance(hint, TypeVar) and not in_class) or (not arguments and _stands_for_any_class(kind)):
         yield Kept.TYPES
-    if _is_mapping(kind):
-        key = arguments[0] if arguments else Any
-        if key is Any or key is object or get_origin(key) in (Union, UnionType):
-            yield Kept.KEYS
+    if has_open_keys(hint):
+        yield Kept.KEYS
     for argument in arguments:
         yield from _demands(argument, seen, in_class)
     if id(kind) not in seen:  # A type may contain itself.
@@ -63,11 +61,6 @@ def _demands(hint: Any, seen: set[int], in_class: bool) -> Iterator[Kept]:
         aliased = getattr(kind, "__value__", None)  # from a `type` statement
         for member in member_hints(kind) if isinstance(kind, type) else [aliased] if aliased is not None else []:
             yield from _demands(member, seen, in_class=True)
-
-
-def _is_mapping(kind: Any) -> bool:
-    """A TypedDict has fields instead of a type for its keys."""
-    return not hasattr(kind, "__required_keys__") and isinstance(kind, type) and issubclass(kind, Mapping)
 
 
 def _stands_for_any_class(kind: Any) -> bool:
@@ -88,7 +81,8 @@ class Conversion(NamedTuple):
 
 
 def check_kept(kept: Kept, type_hint: Any, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
-    """Warn, once for each step function or type, if reading ``data`` converts what should be ``kept`` of ``value``.
+    """Raise LossyValue if reading ``data`` converts what should be ``kept`` of ``value``. If the mode tolerates losses,
+    warn instead, once for each step function or type.
 
     Raises InvalidValue if a step's result would lose fields, which is no conversion that a program can rely on.
     The warning is logged: a filter can turn one of the `warnings` module into an error, which would fail the step.
@@ -99,8 +93,10 @@ def check_kept(kept: Kept, type_hint: Any, value: Any, data: bytes, read: Callab
     subject = f"a value declared as {format_type(type_hint)}" if function is None else result_of(function)
     warns = subject not in _warned and len(_warned) < WARNINGS_MAX
     needs_all_fields = function is not None and kept is Kept.TYPES
-    if not (warns or refuses or needs_all_fields):
+    if not (warns or refuses or needs_all_fields or mode.refuses_losses):
         return
+    if mode.refuses_losses and function is None:
+        kept = min(kept, Kept.VALUES)  # A tuple that becomes a list is no reason to stop a program.
     try:
         conversions = list(_conversions(kept, value, read(data), "$"))
     except Exception as error:  # noqa: BLE001 - whoever reads the value reports that it does not fit its type
@@ -110,6 +106,8 @@ def check_kept(kept: Kept, type_hint: Any, value: Any, data: bytes, read: Callab
     for each in conversions:
         if refuses or (needs_all_fields and each.loses_fields):
             raise InvalidValue(f"it would not arrive unchanged: {each.description}. Declare it as {each.annotation}")
+        if mode.refuses_losses:
+            raise LossyValue(_advice(each, value, is_of_step=False))
     if conversions and warns:
         _warned.add(subject)
         logger.warning("%s is converted: %s", subject, _advice(conversions[0], value, is_of_step=function is not None))
@@ -179,7 +177,7 @@ def _conversions(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[Conve
             yield Conversion(description, _annotation_for(sent), loses_fields)
     if is_alike and container is dict:
         members = cast("Mapping[Any, Any]", sent)
-        if converted := [key for key in members if key not in read]:
+        if converted := [key for key in members if key.__class__ is not str and key not in read]:
             name = format_type(converted[0].__class__)
             annotation = f"dict[{name}, {_common_annotation(members.values())}]"
             yield Conversion(f"`{place}` has a key of type {name}, which is read as a string", annotation)

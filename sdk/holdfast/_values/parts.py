@@ -12,8 +12,8 @@ from holdfast._values.placeholder import Placeholder
 
 PLAIN = SCALARS | {dict, list}
 TEXT = frozenset({str})
-_BUILTINS = PLAIN | {tuple}
-_WITHOUT_FLOAT = _BUILTINS - {float}
+BUILTINS = PLAIN | {tuple}
+_WITHOUT_FLOAT = BUILTINS - {float}
 
 
 @cached_by_class
@@ -35,15 +35,17 @@ def survey(value: Any) -> tuple[bool, bool]:
         level = get_referents(*level)
     if not level:
         return True, False
-    while level and _BUILTINS.issuperset(map(type, level)):
+    while level and BUILTINS.issuperset(map(type, level)):
         level = get_referents(*level)
     return not level, True
 
 
-def is_plain_json(value: Any) -> bool:
-    """Return whether a value consists of lists, scalars, and dicts whose keys are strings. It walks like `survey`."""
+def is_plain_json(value: Any, classes: frozenset[object] = PLAIN) -> bool:
+    """Return whether a value consists of lists, scalars, and dicts whose keys are strings. It walks like `survey`.
+
+    With `BUILTINS` as ``classes``, it may have tuples too."""
     level = [value]
-    while level and PLAIN.issuperset(map(type, level)):
+    while level and classes.issuperset(map(type, level)):
         if not TEXT.issuperset(map(type, chain.from_iterable(filter(dict.__instancecheck__, level)))):
             return False
         level = get_referents(*level)

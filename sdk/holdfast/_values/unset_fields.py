@@ -21,6 +21,7 @@ from holdfast._values.parts import parts_of
 from holdfast._values.sets import amended
 from holdfast.errors import InvalidValue
 from holdfast_proto.values.defaulted_fields import DEFAULTED, DEFAULTED_START, without_defaulted
+from holdfast_proto.values.notes import NOTE_ENDINGS, trailer_of
 from holdfast_proto.values.related_rows import RELATED_START, without_related_rows
 
 T = TypeVar("T")
@@ -34,7 +35,7 @@ def serialize_with_unset(serde: Any, value: Any) -> bytes:
     """Like ``serde.serialize``, for a value that this serde will read."""
     data: bytes = serde.serialize(value)
     if getattr(serde, "reads_models", False) and _has_unset(value, data) and MODE.get().writes_unset_fields:
-        return msgspec.json.encode(amended(value, _decode(data), _name_unset))
+        return msgspec.json.encode(amended(value, _decode(data), _name_unset)) + trailer_of(data)
     return data
 
 
@@ -100,7 +101,8 @@ def has_added_members(data: bytes) -> bool:
 
 def without_added_members(data: bytes) -> bytes:
     """Return the JSON for a reader that builds no models."""
-    return without_related_rows(without_defaulted(data))
+    plain = without_related_rows(without_defaulted(data))
+    return plain + trailer_of(data) if data.endswith(NOTE_ENDINGS) and not plain.endswith(NOTE_ENDINGS) else plain
 
 
 def _unset(value: Any) -> list[str]:

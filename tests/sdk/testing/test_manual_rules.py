@@ -102,7 +102,7 @@ class Visit(pydantic.BaseModel):
     _note: str = ""
 
 
-async def test_a_value_keeps_only_what_its_json_holds() -> None:
+async def test_a_value_keeps_its_time_zone_but_no_private_attribute() -> None:
     service = Service("visits")
 
     def load() -> Visit:
@@ -116,7 +116,7 @@ async def test_a_value_keeps_only_what_its_json_holds() -> None:
         return [visit.at.utcoffset() == timedelta(hours=2), isinstance(visit.at.tzinfo, ZoneInfo), visit._note]
 
     async with Engine([service]) as engine:
-        assert await engine.call(read) == [True, False, ""]
+        assert await engine.call(read) == [True, True, ""]
 
 
 async def test_the_only_schedule_of_a_workflow_has_the_due_time_as_its_key() -> None:

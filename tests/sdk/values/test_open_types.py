@@ -1,4 +1,4 @@
-"""A value that its type leaves open comes back as plain JSON, with one warning if that changes it."""
+"""A value that its type leaves open is refused if JSON changes it. Under earlier rules it gets one warning."""
 
 from collections import Counter, OrderedDict, defaultdict
 from dataclasses import dataclass
@@ -13,7 +13,10 @@ import pytest
 from holdfast import Context, InvalidValue, TerminalError
 from holdfast._calls.hints import UNDECLARED
 from holdfast._handler.journal import journal
+from holdfast._handler.journal.rules import LOSSLESS_RULES
 from holdfast._values import open_types
+from holdfast._values.changes import LossyValue
+from holdfast._values.mode import Mode, in_mode
 from holdfast.serde import as_serde
 from holdfast.testing import Engine
 from holdfast_proto.protocol_pb2 import IssuedAt
@@ -78,11 +81,20 @@ def _forget_warnings(monkeypatch):
         (UNDECLARED, [Page([])], "$[0]"),
     ],
 )
-def test_a_value_that_changes_is_written_with_one_warning_that_names_its_place(declared, value, place, caplog):
-    for _ in range(2):
-        as_serde(declared).serialize(value)
+def test_under_earlier_rules_a_value_that_changes_gets_one_warning_that_names_its_place(declared, value, place, caplog):
+    with in_mode(Mode.as_release_0_10):
+        for _ in range(2):
+            as_serde(declared).serialize(value)
     [warning] = caplog.messages
     assert f"`{place}`" in warning
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"), [(T, Page([])), (Page, Page([Decimal(12)])), (Table, Customer(name="Ada"))]
+)
+def test_a_value_that_changes_is_refused(declared, value):
+    with pytest.raises(LossyValue, match="is read as"):
+        as_serde(declared).serialize(value)
 
 
 @pytest.mark.parametrize(
@@ -110,9 +122,10 @@ def test_a_value_that_json_cannot_hold_is_refused_with_its_place(declared, value
         (Envelope[Decimal], Envelope(content=Decimal(12)), ...),
         (dict[int | str, int], {"1": 2}, ...),
         (list[Owner], [Owner(id="a", tag=UUID(int=1))], ...),
-        (Any, {1: Decimal(12)}, {"1": "12"}),
+        (Any, {1: Decimal(12)}, {1: "12"}),
         (dict, {"day": date(2030, 1, 1)}, {"day": "2030-01-01"}),
-        (dict[str, Any], {"a": {1: 2}}, {"a": {"1": 2}}),
+        (dict[str, Any], {"a": {1: 2}}, ...),
+        (T, (1, 2), [1, 2]),
         (UNDECLARED, {"pair": (1, 2), "more": OrderedDict(a=1)}, {"pair": [1, 2], "more": {"a": 1}}),
     ],
 )
@@ -132,7 +145,12 @@ def test_similar_values_pass_without_a_warning(declared, value, read, caplog):
         (T, (1, "a"), [1, "a"], "`-> tuple[int, str]`"),
     ],
 )
-async def test_the_warning_names_each_step_function_and_the_annotation(declared, value, read, annotation, caplog):
+async def test_the_warning_names_each_step_function_and_the_annotation(
+    declared, value, read, annotation, caplog, monkeypatch
+):
+    monkeypatch.setattr(journal, "CURRENT_RULES", LOSSLESS_RULES - 1)
+    monkeypatch.setattr(journal, "RULES_FIELD", IssuedAt(rules=LOSSLESS_RULES - 1).SerializeToString())
+
     def charge():
         return value
 

@@ -21,6 +21,7 @@ from pydantic import AnyUrl, BaseModel, ConfigDict, Field, PlainSerializer, Secr
 
 from holdfast import Context, DefinitionError, InvalidValue, Service
 from holdfast._calls.wire import optional_decoder
+from holdfast._values.mode import Mode, in_mode
 from holdfast.discovery import manifest
 from holdfast.serde import ANY, Serde, schema_text, serde_for, serde_of
 from holdfast_proto import protocol_pb2 as pb
@@ -618,8 +619,10 @@ def test_value_that_would_change_in_transit_is_refused(type_hint: Any, value: An
         serde_for(type_hint).serialize(value)
 
 
-def test_bytes_for_a_str_are_sent_as_base64_with_a_warning() -> None:
-    with pytest.warns(UserWarning, match="got bytes"):
+def test_bytes_for_a_str_are_refused_and_under_earlier_rules_sent_as_base64() -> None:
+    with pytest.raises(InvalidValue, match="got bytes"):
+        serde_for(str).serialize(b"abc")
+    with pytest.warns(UserWarning, match="got bytes"), in_mode(Mode.as_release_0_10):
         assert serde_for(str).serialize(b"abc") == b'"YWJj"'
 
 

@@ -17,6 +17,7 @@ from holdfast_cluster.cli.common.failure import FAILED, INVOCATION_ID_METADATA, 
 from holdfast_cluster.cli.common.output import advice, one_line, print_json, print_value, printable
 from holdfast_proto.journal.stack_traces import split_trace
 from holdfast_proto.system.wall_clock import wall_clock_ms
+from holdfast_proto.values.notes import without_note
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2, ingress_pb2
@@ -157,7 +158,7 @@ def print_result(response: ingress_pb2.InvokeResponse, as_json: bool) -> None:
         failure = document_of(response.failure) if failed else None
         print_json({"invocation_id": response.invocation_id, "value": value, "failure": failure})
     elif not failed:
-        print_value(response.value, is_optional=True)
+        print_value(without_note(response.value), is_optional=True)
     if failed:
         message = f"failed with {response.failure.code}: {response.failure.message}"
         step = f"`holdfast invocations describe {response.invocation_id}` shows its journal"

@@ -26,6 +26,7 @@ from holdfast_cluster.core.routing.messages import Answer, Result, StreamRead
 from holdfast_cluster.core.security.caller import Caller
 from holdfast_partition_processor.model.features.stream import StreamPart
 from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.values.notes import without_note
 
 SILENCE_SECONDS_MAX = 15.0
 """Idle time after which a comment is sent, because proxies close idle connections."""
@@ -147,7 +148,9 @@ class EventStream:
 def _event(part: StreamPart) -> bytes:
     if not part.values:
         return b"event: rewind\nid: %d\ndata: %d\n\n" % (part.offset, part.index)
-    return b"".join([b"id: %d\n%b" % (part.offset + place, _data(value)) for place, value in enumerate(part.values)])
+    return b"".join(
+        [b"id: %d\n%b" % (part.offset + place, _data(without_note(value))) for place, value in enumerate(part.values)]
+    )
 
 
 def _end(ingress: Ingress, result: Result) -> bytes:

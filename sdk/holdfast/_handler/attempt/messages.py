@@ -15,6 +15,7 @@ from holdfast._calls.expected_types import expected_of
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.received import stable
+from holdfast._handler.journal.earlier_values import read_under
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import SET_ASIDE_RULES
 from holdfast._handler.journal.waiter import ExpectedType
@@ -103,7 +104,7 @@ class MessageReader:
         serde = stable(self._journal, self._source, sent.signal_id or None, self._serde)
         self._value = self._error = None
         try:
-            self._value = serde.deserialize(sent.value.content)
+            self._value = read_under(self._journal.rules, serde.deserialize, sent.value.content)
         except (ValueError, TypeError, TerminalError) as error:
             return error
         except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the awaiter gets it

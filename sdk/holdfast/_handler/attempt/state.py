@@ -44,7 +44,7 @@ class StateSnapshot(NamedTuple):
 class State:
     """The attempt's cache of its object's state, which issues the state commands."""
 
-    __slots__ = ("_clock", "_journal", "expires_at_ms", "fetcher", "partial", "values")
+    __slots__ = ("_clock", "_journal", "expires_at_ms", "fetcher", "partial", "read_types", "values")
 
     def __init__(
         self,
@@ -60,6 +60,8 @@ class State:
         self.partial = partial
         self.fetcher = fetcher
         self._clock = clock
+        self.read_types: dict[str, Any] = {}
+        """By name, the type with which the handler has last read a value, other than int or str."""
         self.expires_at_ms: dict[bytes, int] = {}
         """For each value with a time to live, the earliest time on the node's clock at which it may be gone."""
 

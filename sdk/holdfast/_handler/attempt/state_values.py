@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
 from typing import Any
 
 from holdfast._calls import wire
@@ -38,20 +37,7 @@ class _OptionalBytes(BytesSerde):
             decoded = self._as_json.deserialize(data)
         except InvalidValue:
             return data
-        if self._rules < READING_RULES or data == b"null":
-            return decoded
-        if decoded is not None:
-            _warn_of_base64()
-        return data
-
-
-@cache
-def _warn_of_base64() -> None:
-    logger.warning(
-        "state that is read as `bytes | None` is base64 in quotes, and is returned as it is stored. If you meant that, "
-        "read it as `bytes`. To decode it, read it with `serde_for(bytes | None)`",
-        extra=outside_replay(),
-    )
+        return decoded if self._rules < READING_RULES or data == b"null" else data
 
 
 def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any) -> wire.Decode[Any]:

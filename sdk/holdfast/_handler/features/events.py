@@ -34,6 +34,7 @@ from holdfast._handler.journal.waiter import SignalWaiter
 from holdfast._handler.runners.loop import current_task_path
 from holdfast._handler.runners.runner import DurableFuture, Runner, SignalFuture
 from holdfast._handler.runners.thread_runner import BlockingSignalFuture, ThreadRunner
+from holdfast._values.changes import LossyValue
 from holdfast.errors import EventTimeout, InvalidValue, TerminalError, UsageError
 from holdfast.event import KeyedEvent, Published
 from holdfast.retry_policy import When, finite_or_none, point_ms, wait_ms
@@ -62,6 +63,8 @@ class Events:
         try:
             content = event.encode(value)
         except InvalidValue as error:
+            if isinstance(error.__cause__, LossyValue):
+                raise wire.lossy(f"the value of the event {event}", error.__cause__) from error
             code = size_code(self._journal.rules) if isinstance(error.__cause__, events.BadEvent) else 400
             raise TerminalError(worded_for(str(error), self._journal.rules), code=code) from error
         if idempotency_key is not None:

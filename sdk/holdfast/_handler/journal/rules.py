@@ -94,6 +94,8 @@ CODED_ERROR_RULES = 6
 """A codec also encodes the messages of errors; see `attempt.coded_errors`."""
 SET_ASIDE_RULES = 6
 """A signal, an answer or an event that does not fit its type is set aside, and raises nothing; see `messages`."""
+LOSSLESS_RULES = 6
+"""Keys and time zones survive; see `_values.notes`. What else an open type converts is recorded or refused."""
 CURRENT_RULES = 6
 
 

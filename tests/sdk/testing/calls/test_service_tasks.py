@@ -164,7 +164,7 @@ def test_variable_arguments_have_their_declared_type(other):
         assert engine.call(years, date(2030, 1, 1), end=date(2031, 1, 1)) == [2030, 2031]
 
 
-@pytest.mark.parametrize("value", [b"token", date(2030, 1, 1), Decimal("1.10"), {1: 2}, [{"due": date(2030, 1, 1)}]])
+@pytest.mark.parametrize("value", [b"token", date(2030, 1, 1), Decimal("1.10"), [{"due": date(2030, 1, 1)}]])
 def test_an_argument_that_json_would_change_is_refused(other, value):
     task = other.task(name="job")(lambda first=None, **more: None)
     with SyncEngine([other]) as engine:
@@ -172,7 +172,7 @@ def test_an_argument_that_json_would_change_is_refused(other, value):
             with pytest.raises(holdfast.InvalidValue, match="type hint"):
                 send()
         assert not list(engine.invocations())
-        task.send((1, "a"), extra={"b": [None, 1.5]}).result()
+        task.send((1, "a"), extra={"b": [None, 1.5], "c": {1: 2}}).result()
 
 
 def test_an_argument_must_fit_its_hint(other):

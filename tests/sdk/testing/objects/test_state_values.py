@@ -113,10 +113,6 @@ async def test_a_renamed_field_in_a_list_is_named_once(kind: Any, caplog) -> Non
     assert caplog.text.count("list 'history' has the field `credit`") == (kind in (Wallet, Model))
 
 
-async def test_optional_bytes_that_may_be_base64_are_named_in_a_warning(caplog) -> None:
-    state_values._warn_of_base64.cache_clear()
-    await read_back(b"abcd", bytes | None)
-    assert "base64" not in caplog.text
-    await read_back("YQ==", bytes | None)
-    assert "serde_for(bytes | None)" in caplog.text
+async def test_optional_bytes_that_look_like_base64_are_read_as_stored() -> None:
+    assert await read_back(b'"YQ=="', bytes | None) == b'"YQ=="'
     assert await read_back("YQ==", serde_for(bytes | None)) == b"a"

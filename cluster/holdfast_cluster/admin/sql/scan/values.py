@@ -8,6 +8,7 @@ from functools import lru_cache
 
 from holdfast_partition_processor.model.ids import partition_key_of
 from holdfast_proto.names.identifiers import invocation_id_bytes
+from holdfast_proto.values.notes import without_note
 
 
 def time_text(milliseconds: int) -> str | None:
@@ -37,7 +38,7 @@ def signed(number: int) -> int:
 
 def utf8_text(value: bytes | None) -> str | None:
     try:
-        return None if value is None else value.decode()
+        return None if value is None else without_note(value).decode()
     except UnicodeDecodeError:
         return None
 

@@ -13,7 +13,8 @@ from holdfast._handler.attempt.phases.running import Running
 from holdfast._handler.attempt.state import AttemptState
 from holdfast._handler.attempt.state_fetching import StateFetcher
 from holdfast._handler.diagnostics import sentry_scope
-from holdfast._handler.journal.rules import CONVERSION_RULES, VARIABLE_RULES
+from holdfast._handler.journal.earlier_values import read_under
+from holdfast._handler.journal.rules import LOSSLESS_RULES, VARIABLE_RULES
 from holdfast._handler.runners.async_runner import AsyncRunner
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.open_calls import OpenCalls
@@ -97,7 +98,8 @@ class Ready(Loaded):
         attempt, core = self.attempt, running.core
         definition, invocation = core.definition, core.invocation
         attempt.phase, invocation.active_attempt = running, attempt
-        arguments = decode_arguments(core) if core.conversion is None else core.conversion.decode_arguments(core)
+        decode = decode_arguments if core.conversion is None else core.conversion.decode_arguments
+        arguments = read_under(core.journal.rules, decode, core)
         if isinstance(arguments, Outcome):
             running.finish(arguments)
             return
@@ -115,7 +117,7 @@ class Ready(Loaded):
 def _context_variables(core: Core) -> Context:
     environment, invocation, rules = core.environment, core.invocation, core.journal.rules
     variables = environment.context.copy()
-    if rules < CONVERSION_RULES:
+    if rules < LOSSLESS_RULES:
         variables.run(MODE.set, earlier_mode(rules))
     # A journal of earlier rules depends on whether its handler began without variables. Then no scope is shared.
     if sentry_scope.is_in_use() and (rules >= VARIABLE_RULES or {*environment.context} - {DESTINATION}):

@@ -143,7 +143,9 @@ def _last_resort(step: Step, value: Any, refusal: Exception, rules: int, bytes_m
     Raises Oversized, or the ``refusal`` if it stands."""
     what = f"result of step {step.name!r}"
     try:
-        written = None if isinstance(refusal, Oversized) else step.kind.result.write_with_placeholders(value, what)
+        written = (
+            None if isinstance(refusal, Oversized) else step.kind.result.write_with_placeholders(value, what, rules)
+        )
     except Exception as error:  # The value raises even when it is asked what it is.
         raise refusal from error
     if written is None:

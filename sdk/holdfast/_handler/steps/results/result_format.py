@@ -1,7 +1,7 @@
 """Chooses how a step's result is recorded: as JSON where that restores it, and otherwise with its classes.
 
-JSON comes first, because it is cheaper, survives more changes of the code, and makes the conversions on which released
-programs rely. Only the step's own handler reads the result, so the second form need not suit other languages.
+JSON comes first, because it is cheaper, survives more changes of the code, and makes the conversions that `Any`
+asks for. Only the step's own handler reads the result, so the second form need not suit other languages.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from holdfast._calls import wire
 from holdfast._calls.hints import UNDECLARED, result_hint, result_serde
-from holdfast._handler.journal.rules import CLASS_RULES, VALUE_RULES
+from holdfast._handler.journal.rules import CLASS_RULES, LOSSLESS_RULES, VALUE_RULES
 from holdfast._handler.steps.results.result_conversions import with_classes_of, with_open_parts_converted
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.changes import SCALARS
+from holdfast._values.changes import SCALARS, LossyValue
 from holdfast._values.classes.declared import has_lost_class, is_instance, why_unrecordable
 from holdfast._values.classes.last_resort import NotReplaceable, serialize_with_placeholders
 from holdfast._values.classes.results import CLASSES_MARK, ClassSerde
@@ -96,6 +96,19 @@ class ResultFormat:
         """
         if (content := write_scalar(self._serde, value)) is not None and len(content) <= bytes_max:
             return content, value
+        if rules < LOSSLESS_RULES:
+            with in_mode(Mode.as_release_0_10):
+                return self._write(value, function, rules, bytes_max, may_query)
+        try:
+            return self._write(value, function, rules, bytes_max, may_query)
+        except LossyValue:
+            if self._has_classes:
+                with suppress(ValueError, TypeError, Oversized):  # JSON is better than a failure.
+                    return self._with_classes(value, bytes_max, may_query)
+        with in_mode(Mode.tolerating_losses):
+            return self._write(value, function, rules, bytes_max, may_query)
+
+    def _write(self, value: Any, function: Any, rules: int, bytes_max: int, may_query: bool) -> tuple[bytes, Any]:
         has_classes = self._has_classes and rules >= CLASS_RULES
         if self._is_generic and has_classes and _holds_chat_message(value):
             return self._with_classes(value, bytes_max, may_query)
@@ -108,7 +121,7 @@ class ResultFormat:
             with in_mode(Mode.keeping_subclasses):
                 plain = self._as_json(value, function, rules, bytes_max)
         except Exception as error:
-            if not has_classes or isinstance(error, Oversized):
+            if not has_classes or isinstance(error, Oversized | LossyValue):
                 raise
             if may_query and not isinstance(error, ValueError | TypeError):  # The transaction may have a conflict.
                 raise
@@ -127,11 +140,12 @@ class ResultFormat:
                 _warn_once(function, f"comes back with its declared classes instead of their subclasses: {error}")
         return plain
 
-    def write_with_placeholders(self, value: Any, what: str) -> tuple[bytes, Any] | None:
+    def write_with_placeholders(self, value: Any, what: str, rules: int) -> tuple[bytes, Any] | None:
         """Like `write`, for a value that it has refused. Return None if the refusal stands."""
         if self._is_demanded or not self._has_classes:
             return None
-        with suppress(Exception):  # The value's own code has raised, so a placeholder will report that.
+        mode = Mode.tolerating_losses if rules >= LOSSLESS_RULES else Mode.as_release_0_10
+        with suppress(Exception), in_mode(mode):  # The value's own code has raised, so a placeholder will report that.
             value = self._converted(value)
         try:
             content = serialize_with_placeholders(
@@ -182,6 +196,8 @@ class ResultFormat:
         """Return the value with the conversions that JSON makes in other values of its type."""
         is_collection = issubclass(value.__class__, list | tuple | dict)
         if self.json_problem or (self._serde is UNDECLARED and not is_collection):
+            return value
+        if (self._serde is UNDECLARED or self._is_generic) and MODE.get().uses_notes:  # JSON converts nothing there.
             return value
         return with_open_parts_converted(value, self._hint)
 

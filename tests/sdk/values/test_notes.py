@@ -1,0 +1,139 @@
+"""The classes of keys and the time zones of datetimes survive JSON, which stays the same for other readers."""
+
+import json
+from collections import defaultdict, deque
+from dataclasses import dataclass
+from datetime import date, datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pytest
+from pydantic import BaseModel, RootModel
+
+from holdfast._values.changes import LossyValue
+from holdfast._values.unset_fields import serialize_with_unset
+from holdfast.errors import InvalidValue
+from holdfast.serde import serde_for, serde_of
+from holdfast_proto.values.notes import with_note, without_note
+
+T = TypeVar("T")
+BERLIN, PARIS = ZoneInfo("Europe/Berlin"), ZoneInfo("Europe/Paris")
+AT = datetime(2027, 3, 27, 9, tzinfo=BERLIN)
+FIXED = AT.replace(tzinfo=timezone(timedelta(hours=1)))
+
+
+@dataclass(frozen=True)
+class Shelf:
+    open: dict
+    text: dict[str, int]
+    at: datetime | None = None
+
+
+class Meeting(BaseModel, frozen=True):
+    at: datetime
+    extra: dict = {}
+    room: str = ""
+
+
+class Slot(msgspec.Struct, frozen=True):
+    at: datetime
+
+
+class Pair(NamedTuple):
+    at: datetime
+    stock: dict
+
+
+class Row(TypedDict):
+    at: datetime
+    stock: Any
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+VALUES = [
+    (dict, {7: 100}),
+    (Any, [{"a": {7: {8: None}}}, {"7": 1}, 3]),
+    (dict, {7: 1, "8": 2, 1.5: 3, UUID(int=1): 4, date(2027, 1, 2): 5, Decimal("1.10"): 6}),
+    (dict[int | str, int], {7: 1, "a": 2}),
+    (dict[str, dict] | None, {"a": {7: 1}}),
+    (dict[int, dict], {1: {7: 1}, 2: {"7": 1}}),
+    (dict[str, bytes | None], {"a": b"\xff"}),
+    (Page[dict], Page([{7: 1}])),
+    (datetime, AT),
+    (datetime, datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=BERLIN)),
+    (datetime, datetime(2027, 3, 28, 2, 30, tzinfo=BERLIN)),
+    (datetime, datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/London"))),
+    (list[datetime | None], [AT, None, AT.replace(tzinfo=PARIS), FIXED, AT]),
+    (set[datetime], {AT}),
+    (deque[datetime], deque([AT])),
+    (tuple[datetime, dict], (AT, {7: 1})),
+    (Shelf, Shelf({7: 1}, {"7": 1}, AT)),
+    (Meeting, Meeting(at=AT, extra={7: 1})),
+    (list[Meeting], [Meeting(at=AT), Meeting(at=FIXED)]),
+    (Meeting | Shelf, Meeting(at=AT)),
+    (RootModel[list[datetime]], RootModel[list[datetime]]([AT])),
+    (Slot, Slot(AT)),
+    (Pair, Pair(AT, {7: 1})),
+    (Row, {"at": AT, "stock": {7: 1}}),
+]
+
+
+def described(value: Any) -> Any:
+    """Return a value in a form that is equal only if keys and zones are. Each library has its own fixed offsets."""
+    if isinstance(value, datetime):
+        return value.isoformat(), getattr(value.tzinfo, "key", None)
+    if isinstance(value, dict):
+        return [(repr(key), described(member)) for key, member in value.items()]
+    if isinstance(value, list | tuple | set | deque):
+        return list(map(described, value))
+    if isinstance(value, msgspec.Struct):
+        return described(msgspec.structs.asdict(value))
+    return described(vars(value)) if hasattr(value, "__dict__") else value
+
+
+@pytest.mark.parametrize(("hint", "value"), VALUES, ids=repr)
+def test_value_comes_back_with_or_without_a_type_for_its_writer(hint, value):
+    reader = serde_for(hint)
+    for data in (reader.serialize(value), serialize_with_unset(reader, value), serde_of(value).serialize(value)):
+        assert described(reader.deserialize(data)) == described(value)
+        assert json.loads(data) == json.loads(without_note(data))
+
+
+def test_declared_keys_stay_as_declared():
+    data = serde_of({}).serialize({"open": {7: 1}, "text": {7: 1}, "at": AT})
+    assert described(serde_for(Shelf).deserialize(data)) == described(Shelf({7: 1}, {"7": 1}, AT))
+    assert serde_for(Page[dict[str, int]]).deserialize(serde_of({}).serialize({"items": [{7: 1}]})).items == [{"7": 1}]
+
+
+def test_value_that_its_type_restores_gets_no_note():
+    assert serde_for(dict[int, int]).serialize({7: 1}) == b'{"7":1}'
+    assert serde_of({}).serialize({"at": FIXED}) == b'{"at":"2027-03-27T09:00:00+01:00"}'
+
+
+def test_note_does_not_grow_with_uniform_members():
+    data = serde_of({}).serialize(defaultdict(list, {number: [AT] for number in range(1_000)}))
+    assert len(data) - len(without_note(data)) < 300
+
+
+def test_keys_with_the_same_text_are_refused():
+    with pytest.raises(LossyValue, match="key 7 both"):
+        serde_of({}).serialize({"7": 100, 7: 1})
+
+
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", "No/Where", "../../etc/passwd"])
+def test_datetime_keeps_its_offset_if_the_zone_does_not_fit(zone):
+    data = with_note(b'"2027-03-27T09:00:00+01:00"', msgspec.msgpack.encode(zone))
+    assert described(serde_for(datetime).deserialize(data)) == described(FIXED)
+
+
+@pytest.mark.parametrize("note", [b"\xc1", b"zz", b"\x91\x01"])
+def test_damaged_note_is_an_invalid_value(note):
+    with pytest.raises(InvalidValue, match="damaged"):
+        serde_for(dict).deserialize(with_note(b"{}", note))

@@ -1,6 +1,6 @@
 """A table of changes to the fields of an argument's class, in the form of `tests.changed_signatures`.
 
-Its outcomes are those with ``on_misfit="wait"`` in both releases. Only the `EXCEPTIONS` fail or change a value.
+The old release is deployed first. Only the `EXCEPTIONS` fail or change a value, and only the `REMOVALS` drop one.
 """
 
 import re
@@ -22,6 +22,7 @@ HEADS = {
     "named_tuple": "class {}(NamedTuple):",
     "array_struct": "class {}(msgspec.Struct, array_like=True):",
 }
+STYLES = ("dataclass", "model", "struct", "typed_dict")
 
 
 def classes(style, fields):
@@ -49,6 +50,10 @@ MOVES = (
     "@model_validator(mode='before'); @classmethod; "
     "def move(cls, data): return {'cents' if name == 'amount' else name: each for name, each in data.items()}"
 )
+PASSES = "@model_validator(mode='before'); @classmethod; def check(cls, data): return data"
+DISCARDS = (
+    "@model_validator(mode='before'); @classmethod; def drop(cls, data):;     data.pop('amount', 0);     return data"
+)
 REFUSES = (
     "@field_validator('cents'); @classmethod; def limit(cls, cents):; "
     "    if cents > 500: raise ValueError('too much');     return cents"
@@ -58,13 +63,10 @@ REFUSES = (
 # fmt: off
 def common_changes(style):
     """Return the changes that each style of class can have."""
-    unused = PLAIN if style == "typed_dict" else WAITS  # The other styles write a field at its default too.
     return [change(style, *row) for row in [
         ("added", ID, PLAIN, PLAIN, f"{ID}; rush: bool = False", RUSH, WAITS),
-        ("added_unused", ID, PLAIN, PLAIN, f"{ID}; rush: bool = False", PLAIN, unused),
+        ("added_unused", ID, PLAIN, PLAIN, f"{ID}; rush: bool = False", PLAIN, PLAIN),
         ("added_required", ID, PLAIN, WAITS, f"{ID}; rush: bool", RUSH, WAITS),
-        ("removed", f"{ID}; rush: bool = False", RUSH, WAITS, ID, PLAIN, PLAIN),
-        ("removed_required", f"{ID}; rush: bool", RUSH, WAITS, ID, PLAIN, WAITS),
         ("renamed", AMOUNT, BY_AMOUNT, WAITS, CENTS, BY_CENTS, WAITS),
         ("renamed_required", f"{ID}; amount: int", BY_AMOUNT, WAITS, f"{ID}; cents: int", BY_CENTS, WAITS),
         ("renamed_beside_parameter", AMOUNT, f"3, {BY_AMOUNT}", WAITS, CENTS, f"3, {BY_CENTS}", WAITS,
@@ -74,6 +76,7 @@ def common_changes(style):
         ("renamed_in_nested_list",
          f"lines: list[Line] / {AMOUNT}", "Order(lines=[Line(id=6), Line(id=7, amount=700)])", WAITS,
          f"lines: list[Line] / {CENTS}", "Order(lines=[Line(id=6), Line(id=7, cents=700)])", WAITS),
+        ("renamed_unused", AMOUNT, PLAIN, PLAIN, CENTS, PLAIN, PLAIN),
         ("added_in_list", ID, f"[{PLAIN}]", f"[{PLAIN}]", f"{ID}; rush: bool = False", f"[{PLAIN}, {RUSH}]", WAITS,
          "orders: list[Order]"),
         ("renamed_in_dict", AMOUNT, f"{{'a': {BY_AMOUNT}}}", WAITS, CENTS, f"{{'a': {BY_CENTS}}}", WAITS,
@@ -81,48 +84,51 @@ def common_changes(style):
     ]]
 
 
-ALIASES = [change(*row) for row in [
+RENAMINGS = [change(*row) for row in [
     ("model", "alias", AMOUNT, BY_AMOUNT, BY_AMOUNT,
      f"{ID}; cents: int = Field(1000, alias='amount')", BY_AMOUNT, BY_AMOUNT),
     ("model", "alias_choices", AMOUNT, BY_AMOUNT, BY_CENTS,
      f"{ID}; cents: int = Field(1000, validation_alias=AliasChoices('cents', 'amount'))", BY_CENTS, WAITS),
     ("struct", "alias", AMOUNT, BY_AMOUNT, BY_CENTS,
      f"{ID}; cents: int = msgspec.field(default=1000, name='amount')", BY_CENTS, BY_AMOUNT),
-]]
-
-NEEDLESS_WAITS = [change(*row) for row in [
-    ("model", "moving_validator", AMOUNT, BY_AMOUNT, WAITS, f"{CENTS}; {MOVES}", BY_CENTS, WAITS),
-    ("model", "alias_path", f"{ID}; price: dict[str, int]", "Order(id=7, price={'net': 700})", WAITS,
+    ("model", "added_alias", f"{ID}; net_cents: int = 1000", "Order(id=7, net_cents=700)", WAITS,
+     f"{ID}; net_cents: int = Field(1000, alias='netCents')", "Order(id=7, netCents=700)", WAITS),
+    ("model", "moving_validator", AMOUNT, BY_AMOUNT, BY_CENTS, f"{CENTS}; {MOVES}", BY_CENTS, WAITS),
+    ("model", "other_validator", AMOUNT, BY_AMOUNT, WAITS, f"{CENTS}; {PASSES}", BY_CENTS, WAITS),
+    ("model", "alias_path", f"{ID}; price: dict[str, int]", "Order(id=7, price={'net': 700})", BY_CENTS,
      f"{ID}; cents: int = Field(validation_alias=AliasChoices('cents', AliasPath('price', 'net')))", BY_CENTS, WAITS),
     ("model", "computed_field", ID, PLAIN, PLAIN,
      f"{CENTS}; @computed_field; def euros(self) -> int: return self.cents // 100", BY_CENTS, WAITS),
     ("model", "computed_field_removed",
-     f"{ID}; @computed_field; def label(self) -> str: return f'order {{self.id}}'", PLAIN, WAITS,
+     f"{ID}; @computed_field; def label(self) -> str: return f'order {{self.id}}'", PLAIN, PLAIN,
      f"{ID}; rush: bool = False", RUSH, WAITS),
-    ("ignoring_model", "removed", f"{ID}; rush: bool = False", RUSH, WAITS, ID, PLAIN, PLAIN),
+    ("open_model", "renamed", AMOUNT, BY_AMOUNT, WAITS, CENTS, BY_CENTS, WAITS),
+    *((style, "reordered", f"{ID}; cents: int", BY_CENTS, WAITS, f"cents: int; {ID}", BY_CENTS, WAITS)
+      for style in ("named_tuple", "array_struct")),
 ]]
-"""The new class would do the right thing with the old send, but a worker can't tell that from a lost field."""
+
+REMOVALS = [change(*row) for row in [
+    *((style, "removed", f"{ID}; rush: bool = False", RUSH, PLAIN, ID, PLAIN, PLAIN)
+      for style in (*STYLES, "ignoring_model")),
+    *((style, "removed_required", f"{ID}; rush: bool", RUSH, PLAIN, ID, PLAIN, WAITS) for style in STYLES),
+    ("model", "discarding_validator", AMOUNT, BY_AMOUNT, PLAIN, f"{CENTS}; {DISCARDS}", BY_CENTS, WAITS),
+]]
+"""The new release drops a field on purpose."""
 
 EXCEPTIONS = [
     *(change(*row) for row in [
         ("model", "added_validator", CENTS, BY_CENTS, FAILS,
          f"{CENTS}; {REFUSES}", "Order(id=7, cents=300)", "Order(id=7, cents=300)"),
-        ("open_model", "renamed", AMOUNT, BY_AMOUNT, "Order(id=7, cents=1000, amount=700)",
-         CENTS, BY_CENTS, "Order(id=7, amount=1000, cents=700)"),
-        *((style, "reordered", f"{ID}; cents: int", BY_CENTS, "Order(id=700, cents=7)",
-           f"cents: int; {ID}", BY_CENTS, "Order(id=700, cents=7)") for style in ("named_tuple", "array_struct")),
     ]),
     Change("changed_default", "user: int, cents: int = 1000", "7", "7, 500",
            "user: int, cents: int = 500", "7", "7, 1000"),
 ]
-"""These fail or are misread even with the option, as the manual says."""
+"""These fail or are misread as the manual says."""
 # fmt: on
-CAUGHT_BY_NODES = {"open_model_renamed"}
-"""These sends wait after all, with or without the option, if the nodes know that the other version has the field."""
 
 FIELD_CHANGES = [
-    *(row for style in ("dataclass", "model", "struct", "typed_dict") for row in common_changes(style)),
-    *ALIASES,
-    *NEEDLESS_WAITS,
+    *(row for style in STYLES for row in common_changes(style)),
+    *RENAMINGS,
+    *REMOVALS,
     *EXCEPTIONS,
 ]

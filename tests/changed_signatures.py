@@ -1,6 +1,6 @@
 """A table of changes to parameters, and of what becomes of a send that the other release has made.
 
-It holds for tasks, and with ``on_misfit="wait"`` for handlers, objects and workflows too. `tests.changed_fields` has
+It holds for tasks, handlers, objects and workflows. `tests.changed_fields` has
 the changes within classes. tests/sdk/testing/versions/test_changed_sends.py runs both tables on the test engine, and
 tests/system/upgrades/test_changed_tasks.py on real nodes.
 """
@@ -66,6 +66,7 @@ CHANGES = [Change(*row) for row in [
     ("two_optional_omitted", "", "", "1, 2", "a=1, b=2", "", ""),
     ("second_optional", "user: int", "7", "7, 'pdf'", "user: int, kind: str = 'pdf'", "7, 'csv'", WAITS),
     ("second_optional_omitted", "user", "7", "7, 'pdf'", "user, kind='pdf'", "7", "7"),
+    ("second_at_its_default", "user: int", "7", "7, 'pdf'", "user: int, kind: str = 'pdf'", "7, 'pdf'", "7"),
     ("third_optional", "user, month", "7, 'may'", "7, 'may', 'pdf'",
      "user, month, kind='pdf'", "7, 'may', 'csv'", WAITS),
     ("keyword_only", "user", "7", "7, False", "user, *, force=False", "7, force=True", WAITS),
@@ -95,7 +96,7 @@ CHANGES = [Change(*row) for row in [
     ("both_renamed", "text, to='all'", "'hi', 'staff'", WAITS, "message, group='all'", "'hi', 'staff'", WAITS),
     ("dict_renamed", "data: dict, n=0", "{}, 1", WAITS, "body: dict, n=0", "{}, 1", WAITS),
     ("second_renamed", "user, month", "7, 'may'", WAITS, "user, period", "7, 'may'", WAITS),
-    ("renamed_and_added", "user: int", "7", "7, 'pdf'", "user_id: int, kind: str = 'pdf'", "7", WAITS),
+    ("renamed_and_added", "user: int", "7", WAITS, "user_id: int, kind: str = 'pdf'", "7", WAITS),
     ("reordered", "user, month", "7, 'may'", "'may', 7", "month, user", "'may', 7", "7, 'may'"),
     # Parameters become the fields of a class or a dict.
     ("to_class", "user: int, month: str", "7, 'may'", "Export(7, 'may')",

@@ -885,6 +885,7 @@ class Open(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     FOREIGN_INPUT_FIELD_NUMBER: _builtins.int
     NEWER_FIELDS_FIELD_NUMBER: _builtins.int
+    LOST_FIELDS_FIELD_NUMBER: _builtins.int
     OTHER_INPUTS_FIELD_NUMBER: _builtins.int
     IS_BATCH_FIELD_NUMBER: _builtins.int
     RESETS_FIELD_NUMBER: _builtins.int
@@ -956,8 +957,8 @@ class Open(_message.Message):
     """with `term`, the leader that sends this; see FindSteps"""
     term: _builtins.int
     foreign_input: _builtins.bool
-    """The input may have been written for another version of the handler. If it is not valid, fail the attempt with the
-    code 572 and not the invocation, so that a later release can take it.
+    """The input was accepted for a version in which the handler takes another. If it is not valid, fail the attempt with
+    the code 572 and not the invocation, so that a later release can take it.
     """
     is_batch: _builtins.bool
     """the invocation is the run of a batch, so its input holds items; see gathering.py"""
@@ -1022,6 +1023,10 @@ class Open(_message.Message):
     @_builtins.property
     def newer_fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewerField]: ...
     @_builtins.property
+    def lost_fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewerField]:
+        """those that this version or an earlier one has removed from its types"""
+
+    @_builtins.property
     def other_inputs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The JSON schemas of the handler's input in versions for which the call may have been made; empty for one that takes
         no input. If the input has the shape of one of them, treat it like a foreign_input.
@@ -1070,6 +1075,7 @@ class Open(_message.Message):
         term: _builtins.int = ...,
         foreign_input: _builtins.bool = ...,
         newer_fields: _abc.Iterable[Global___NewerField] | None = ...,
+        lost_fields: _abc.Iterable[Global___NewerField] | None = ...,
         other_inputs: _abc.Iterable[_builtins.str] | None = ...,
         is_batch: _builtins.bool = ...,
         resets: _abc.Iterable[Global___ResetPoint] | None = ...,
@@ -1089,7 +1095,7 @@ class Open(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state_fetching", b"state_fetching"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "follows_failure", b"follows_failure", "foreign_input", b"foreign_input", "handler", b"handler", "has_load", b"has_load", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "load", b"load", "log", b"log", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "follows_failure", b"follows_failure", "foreign_input", b"foreign_input", "handler", b"handler", "has_load", b"has_load", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "load", b"load", "log", b"log", "lost_fields", b"lost_fields", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1149,6 +1155,7 @@ class NewerField(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     SINCE_MS_FIELD_NUMBER: _builtins.int
     UNTIL_MS_FIELD_NUMBER: _builtins.int
+    IS_RETIRED_FIELD_NUMBER: _builtins.int
     type: _builtins.str
     """the title of the type's JSON schema"""
     name: _builtins.str
@@ -1158,7 +1165,9 @@ class NewerField(_message.Message):
     since_ms: _builtins.int
     """when the field was added; an input from before was not written for it"""
     until_ms: _builtins.int
-    """if set, the field was removed then, and counts only in the input"""
+    """if set, the field was removed then, and only the SDK of 0.10.0 counts it"""
+    is_retired: _builtins.bool
+    """in lost_fields: its release has only removed it, so its value may be dropped"""
     def __init__(
         self,
         *,
@@ -1168,10 +1177,11 @@ class NewerField(_message.Message):
         version: _builtins.str = ...,
         since_ms: _builtins.int = ...,
         until_ms: _builtins.int = ...,
+        is_retired: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default", b"default", "name", b"name", "since_ms", b"since_ms", "type", b"type", "until_ms", b"until_ms", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default", b"default", "is_retired", b"is_retired", "name", b"name", "since_ms", b"since_ms", "type", b"type", "until_ms", b"until_ms", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1519,6 +1529,7 @@ class Checkpoint(_message.Message):
     OPEN_AWAKEABLES_FIELD_NUMBER: _builtins.int
     UNREAD_PROMISES_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     input: _builtins.bytes
     awakeables: _builtins.int
     """the number of awakeables created so far"""
@@ -1530,6 +1541,8 @@ class Checkpoint(_message.Message):
     """For the list of unconsumed messages, if reports_answers is set."""
     shape: _builtins.str
     """of `input`, as in InputCommandMessage"""
+    declaration: _builtins.str
+    """of `input`; see declarations.py"""
     @_builtins.property
     def signals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """the number of consumed signals, by name; all others are delivered again"""
@@ -1571,10 +1584,11 @@ class Checkpoint(_message.Message):
         open_awakeables: _abc.Iterable[_builtins.int] | None = ...,
         unread_promises: _abc.Iterable[_builtins.int] | None = ...,
         shape: _builtins.str = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "input", b"input", "left_out", b"left_out", "open_awakeables", b"open_awakeables", "read_answers", b"read_answers", "reports_answers", b"reports_answers", "shape", b"shape", "signals", b"signals", "standing_work", b"standing_work", "unread_promises", b"unread_promises", "unread_signals", b"unread_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "declaration", b"declaration", "input", b"input", "left_out", b"left_out", "open_awakeables", b"open_awakeables", "read_answers", b"read_answers", "reports_answers", b"reports_answers", "shape", b"shape", "signals", b"signals", "standing_work", b"standing_work", "unread_promises", b"unread_promises", "unread_signals", b"unread_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2058,6 +2072,7 @@ class CheckJournal(_message.Message):
     HAS_FAILED_FIELD_NUMBER: _builtins.int
     IS_ROLLBACK_FIELD_NUMBER: _builtins.int
     GIVEN_STEP_FIELD_NUMBER: _builtins.int
+    ASKED_SIGNALS_FIELD_NUMBER: _builtins.int
     is_suspended: _builtins.bool
     """the handler has come to a wait, and nothing that it awaits has arrived"""
     has_failed: _builtins.bool
@@ -2078,6 +2093,10 @@ class CheckJournal(_message.Message):
     def started_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the steps that run at most once, were allowed to start and have no result"""
 
+    @_builtins.property
+    def asked_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """if it is not suspended: signals that a lost attempt had asked for with this journal"""
+
     def __init__(
         self,
         *,
@@ -2089,10 +2108,11 @@ class CheckJournal(_message.Message):
         has_failed: _builtins.bool = ...,
         is_rollback: _builtins.bool = ...,
         given_step: _builtins.int = ...,
+        asked_signals: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["open", b"open"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["given_step", b"given_step", "has_failed", b"has_failed", "is_rollback", b"is_rollback", "is_suspended", b"is_suspended", "open", b"open", "started_steps", b"started_steps", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_signals", b"asked_signals", "given_step", b"given_step", "has_failed", b"has_failed", "is_rollback", b"is_rollback", "is_suspended", b"is_suspended", "open", b"open", "started_steps", b"started_steps", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -88,8 +88,9 @@ class InvokeRequest(_message.Message):
     SEND_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
     ATTACH_TO_FIELD_NUMBER: _builtins.int
-    START_SHAPE_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
+    START_SHAPE_FIELD_NUMBER: _builtins.int
+    START_DECLARATION_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
@@ -101,18 +102,20 @@ class InvokeRequest(_message.Message):
     shape: _builtins.str
     """the parameters that the body was written for, if the caller knows them; see InputCommandMessage"""
     declaration: _builtins.str
-    """only for a send of a task; see InputCommandMessage"""
+    """of the body; see declarations.py"""
     attach_to: _builtins.str
     """InvokeStream only, after a response of the same stream had accepts_attaches: answer as Attach does for this id, and
     ignore the other fields. A request on a stream can't be withdrawn, so the node refuses it with 470 after a second.
     It does so at once if the stream's token has changed. Continue with Attach then.
     """
-    start_shape: _builtins.str
-    """for the run's input in the header x-holdfast-start; see InputCommandMessage"""
     lacks_codec: _builtins.bool
     """The client could have a codec, but has none and has not chosen plain text. If the service has one, the request is
     refused with 400 and the reason needs-codec, unless it carries no value.
     """
+    start_shape: _builtins.str
+    """like shape, for the run's input in the header x-holdfast-start"""
+    start_declaration: _builtins.str
+    """like declaration, for that input"""
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -137,12 +140,13 @@ class InvokeRequest(_message.Message):
         send: Global___StreamedSend | None = ...,
         declaration: _builtins.str = ...,
         attach_to: _builtins.str = ...,
-        start_shape: _builtins.str = ...,
         lacks_codec: _builtins.bool = ...,
+        start_shape: _builtins.str = ...,
+        start_declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "lacks_codec", b"lacks_codec", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_shape", b"start_shape", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "lacks_codec", b"lacks_codec", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_declaration", b"start_declaration", "start_shape", b"start_shape", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -451,7 +455,7 @@ class IngestRecord(_message.Message):
     execute_at_ms: _builtins.int
     """start no earlier than this, since 1970 by the leader's clock"""
     written_for: _builtins.str
-    """the declaration of a job, or else the shape, if the producer knows it; see InvokeRequest"""
+    """the declaration, or else the shape, if the producer knows it; see InvokeRequest"""
     waits_for_code: _builtins.bool
     """If its handler is not deployed, the record is accepted and waits for it, in its place among the calls for its key.
     If the handler then can't take it, its invocation fails. Until an upgrade from 0.10.0 is finished, it gets 404.
@@ -844,6 +848,7 @@ class SignalRequest(_message.Message):
     HEADERS_FIELD_NUMBER: _builtins.int
     START_SHAPE_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
+    START_DECLARATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.bytes
     failure: _builtins.str
@@ -853,6 +858,8 @@ class SignalRequest(_message.Message):
     start_shape: _builtins.str
     """see InvokeRequest"""
     lacks_codec: _builtins.bool
+    """see InvokeRequest"""
+    start_declaration: _builtins.str
     """see InvokeRequest"""
     @_builtins.property
     def invocation(self) -> Global___AttachRequest: ...
@@ -871,10 +878,11 @@ class SignalRequest(_message.Message):
         headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         start_shape: _builtins.str = ...,
         lacks_codec: _builtins.bool = ...,
+        start_declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "result", b"result", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "lacks_codec", b"lacks_codec", "name", b"name", "result", b"result", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "lacks_codec", b"lacks_codec", "name", b"name", "result", b"result", "start_declaration", b"start_declaration", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -920,6 +928,7 @@ class PublishRequest(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     SORTED_DIGEST_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     key: _builtins.str
     value: _builtins.bytes
@@ -933,6 +942,8 @@ class PublishRequest(_message.Message):
     """of the value; see InvokeRequest"""
     lacks_codec: _builtins.bool
     """see InvokeRequest"""
+    declaration: _builtins.str
+    """for the subscribers; see declarations.py"""
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """for the subscribers"""
@@ -949,10 +960,11 @@ class PublishRequest(_message.Message):
         token: _builtins.bytes = ...,
         sorted_digest: _builtins.bytes = ...,
         lacks_codec: _builtins.bool = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "lacks_codec", b"lacks_codec", "retention_ms", b"retention_ms", "sorted_digest", b"sorted_digest", "token", b"token", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "declaration", b"declaration", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "lacks_codec", b"lacks_codec", "retention_ms", b"retention_ms", "sorted_digest", b"sorted_digest", "token", b"token", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -850,21 +850,25 @@ class InputCommandMessage(_message.Message):
     SHAPE_FIELD_NUMBER: _builtins.int
     READINGS_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
+    DECLARATION_REST_FIELD_NUMBER: _builtins.int
     START_SHAPE_FIELD_NUMBER: _builtins.int
+    ACCEPTED_FOR_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     shape: _builtins.str
     """Holdfast extension: what the handler took when the call was accepted. "*" is one value, and the parameter's name
     may follow. Otherwise these are the names of an object's members, with commas between. Empty if that is unknown.
     """
     declaration: _builtins.str
-    """Holdfast extension, for a job: what its sender knew of the task's parameters. It starts with the shape that the
-    sender wrote and a semicolon; only the SDK reads the rest.
+    """Holdfast extensions: joined, they are the declaration of the input; see declarations.py. The first has the part that
+    the SDK of 0.10.0 may see, and is set only for a one-way message.
     """
+    declaration_rest: _builtins.str
     start_shape: _builtins.str
-    """Holdfast extension, for a client's or_start: the shape that the client wrote, if it has one parameter and the
-    handler several, or the reverse. The worker uses it only if reading the body in `shape` fails or ignores the first
-    argument, and then records a Reading. It does not describe the input of a checkpoint.
+    """Holdfast extension, from nodes up to 0.10.0: the shape for which a client wrote the input of an or_start, if it has
+    one parameter and the handler several, or the reverse.
     """
+    accepted_for: _builtins.int
+    """Holdfast extension: a digest of the handler's input in the version that accepted it"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     @_builtins.property
@@ -882,11 +886,13 @@ class InputCommandMessage(_message.Message):
         shape: _builtins.str = ...,
         readings: _abc.Iterable[Global___Reading] | None = ...,
         declaration: _builtins.str = ...,
+        declaration_rest: _builtins.str = ...,
         start_shape: _builtins.str = ...,
+        accepted_for: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_for", b"accepted_for", "declaration", b"declaration", "declaration_rest", b"declaration_rest", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1299,6 +1305,8 @@ class CallCommandMessage(_message.Message):
     MAY_BE_REFUSED_FIELD_NUMBER: _builtins.int
     IS_WORKFLOW_RUN_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
+    START_DECLARATION_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1319,6 +1327,10 @@ class CallCommandMessage(_message.Message):
     """Holdfast's addition: the call has its run's id even if the workflow is not deployed"""
     shape: _builtins.str
     """Holdfast's addition: the parameters that the call was written for; see InputCommandMessage"""
+    declaration: _builtins.str
+    """Holdfast's addition; see declarations.py"""
+    start_declaration: _builtins.str
+    """the same for the run's input in the header x-holdfast-start"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     @_builtins.property
@@ -1349,10 +1361,12 @@ class CallCommandMessage(_message.Message):
         may_be_refused: _builtins.bool = ...,
         is_workflow_run: _builtins.bool = ...,
         shape: _builtins.str = ...,
+        declaration: _builtins.str = ...,
+        start_declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "acquisitions", b"acquisitions", "handler_name", b"handler_name", "headers", b"headers", "held", b"held", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "may_be_refused", b"may_be_refused", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "acquisitions", b"acquisitions", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "held", b"held", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "may_be_refused", b"may_be_refused", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "start_declaration", b"start_declaration", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -1390,6 +1404,7 @@ class OneWayCallCommandMessage(_message.Message):
     IS_WORKFLOW_RUN_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
+    START_DECLARATION_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1408,7 +1423,9 @@ class OneWayCallCommandMessage(_message.Message):
     shape: _builtins.str
     """as in CallCommandMessage"""
     declaration: _builtins.str
-    """Holdfast's addition, for a job; see InputCommandMessage"""
+    """as in CallCommandMessage"""
+    start_declaration: _builtins.str
+    """as in CallCommandMessage"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -1429,10 +1446,11 @@ class OneWayCallCommandMessage(_message.Message):
         is_workflow_run: _builtins.bool = ...,
         shape: _builtins.str = ...,
         declaration: _builtins.str = ...,
+        start_declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "start_declaration", b"start_declaration", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -1976,11 +1994,14 @@ class SignalWorkflowCommandMessage(_message.Message):
     FAILURE_FIELD_NUMBER: _builtins.int
     RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    START_DECLARATION_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     key: _builtins.str
     result_completion_id: _builtins.int
     name: _builtins.str
     """the signal's"""
+    start_declaration: _builtins.str
+    """as in CallCommandMessage"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]:
         """for the run, if x-holdfast-start is among them"""
@@ -1999,10 +2020,11 @@ class SignalWorkflowCommandMessage(_message.Message):
         failure: Global___Failure | None = ...,
         result_completion_id: _builtins.int = ...,
         name: _builtins.str = ...,
+        start_declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "result", b"result", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "headers", b"headers", "key", b"key", "name", b"name", "result", b"result", "result_completion_id", b"result_completion_id", "service_name", b"service_name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "headers", b"headers", "key", b"key", "name", b"name", "result", b"result", "result_completion_id", b"result_completion_id", "service_name", b"service_name", "start_declaration", b"start_declaration", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["value", "failure"]  # noqa: Y015
     _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
@@ -2066,6 +2088,7 @@ class UpdateRequest(_message.Message):
     WITHDRAWS_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
     """the update's own invocation"""
     handler: _builtins.str
@@ -2081,6 +2104,8 @@ class UpdateRequest(_message.Message):
     """tells apart the updates that have had this id, since an idempotency key can be used again"""
     shape: _builtins.str
     """as in InputCommandMessage"""
+    declaration: _builtins.str
+    """that of the update's input; see declarations.py"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     def __init__(
@@ -2094,10 +2119,11 @@ class UpdateRequest(_message.Message):
         withdraws: _builtins.bool = ...,
         run: _builtins.int = ...,
         shape: _builtins.str = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "has_failed", b"has_failed", "has_succeeded", b"has_succeeded", "headers", b"headers", "id", b"id", "run", b"run", "shape", b"shape", "withdraws", b"withdraws"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "handler", b"handler", "has_failed", b"has_failed", "has_succeeded", b"has_succeeded", "headers", b"headers", "id", b"id", "run", b"run", "shape", b"shape", "withdraws", b"withdraws"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2157,6 +2183,7 @@ class PublishEventCommandMessage(_message.Message):
     TASK_FIELD_NUMBER: _builtins.int
     RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     key: _builtins.str
     idempotency_key: _builtins.str
@@ -2166,6 +2193,8 @@ class PublishEventCommandMessage(_message.Message):
     """as in CallCommandMessage"""
     result_completion_id: _builtins.int
     name: _builtins.str
+    declaration: _builtins.str
+    """for the subscribers; see declarations.py"""
     @_builtins.property
     def value(self) -> Global___Value: ...
     @_builtins.property
@@ -2184,10 +2213,11 @@ class PublishEventCommandMessage(_message.Message):
         task: _builtins.int = ...,
         result_completion_id: _builtins.int = ...,
         name: _builtins.str = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "name", b"name", "result_completion_id", b"result_completion_id", "retention_ms", b"retention_ms", "task", b"task", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "declaration", b"declaration", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "name", b"name", "result_completion_id", b"result_completion_id", "retention_ms", b"retention_ms", "task", b"task", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -21,6 +21,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, overload
 
+from holdfast._calls.declaration import declaration_of_event
 from holdfast._values.type_form import TypeForm
 from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.retry_policy import Duration, to_ms
@@ -41,7 +42,7 @@ class Event(Generic[T]):
     Apps share an event by its name, so each may declare it with a type of its own.
     """
 
-    __slots__ = ("name", "retention_ms", "serde")
+    __slots__ = ("_declaration", "name", "retention_ms", "serde")
 
     @overload
     def __init__(self: Event[None], name: str, *, retention: Duration = ...) -> None: ...
@@ -55,11 +56,19 @@ class Event(Generic[T]):
         try:
             events.check_name(name)
             self.name = name
+            self._declaration: str | None = None
             self.serde: Serde[T] = as_serde(type)
             self.retention_ms = to_ms(retention, "retention")
             events.check_retention(name, self.retention_ms)
         except (TypeError, ValueError) as error:
             raise DefinitionError(f"event {name[:80]}: {error}") from None
+
+    @property
+    def declaration(self) -> str:
+        """The description of its type that the calls of its subscribers carry."""
+        if self._declaration is None:  # Its type may refer to classes that are defined after the event.
+            self._declaration = declaration_of_event(self.serde)
+        return self._declaration
 
     def __repr__(self) -> str:
         return f"<event {self.name}>"

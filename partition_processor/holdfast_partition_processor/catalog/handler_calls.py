@@ -26,6 +26,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workflow_messages import START_HEADER
 from holdfast_proto.names.namespaces import local_name, namespace_of, resolve_reference, without_prefixes
 from holdfast_proto.names.services import BadName, check_handler_name, check_service_name
+from holdfast_proto.values.declarations import Written
 
 NOT_DEPLOYED = (UnknownService, UnknownHandler)
 """The errors that a deployment or an export may end. The others are faults of the call."""
@@ -37,20 +38,26 @@ def for_sender(
     namespace: str,
     sender: Deployment | None,
     headers: Iterable[pb.Header],
-    shape: str,
+    written: Written,
 ) -> ResolvedCall:
-    """Check a call that may come from another namespace, and add the version and the shape that its sender needs."""
+    """Check a call that may come from another namespace, and add the version and what its sender has written."""
     if (call.flow or call.start) and call.target.namespace != namespace:
         check_exported_call(catalog, call, headers)
     sender = sender or catalog.resolve(call.target.service, call.target.handler).deployment
     versions_differ = catalog.ramps or catalog.varying_inputs or catalog.newer_fields
     if versions_differ and catalog.keeps_call(sender, call.target):
         call = replace(call, deployment=sender.id)
-    return catalog.with_shape(sender, call, shape)
+    return catalog.as_written(sender, call, written)
 
 
 def signal_of(
-    catalog: Catalog, namespace: str, sender: Deployment | None, reference: str, key: str, headers: Sequence[pb.Header]
+    catalog: Catalog,
+    namespace: str,
+    sender: Deployment | None,
+    reference: str,
+    key: str,
+    headers: Sequence[pb.Header],
+    start_declaration: str,
 ) -> ResolvedCall:
     """Resolve the run that a signal is for, and the call that starts it, if the signal does."""
     workflow = catalog.service_for(namespace, reference)
@@ -61,7 +68,7 @@ def signal_of(
     call = catalog.call(workflow, handler, key, idempotency_key=None)
     if any(header.key == START_HEADER for header in headers):
         call = replace(call, start=catalog.start_of(workflow, key, headers))
-    return for_sender(catalog, call, namespace, sender, headers, shape="")
+    return for_sender(catalog, call, namespace, sender, headers, Written(start_declaration=start_declaration))
 
 
 def provisional_call(
@@ -111,7 +118,8 @@ def provisional_signal(namespace: str, message: pb.SignalWorkflowCommandMessage,
     if not message.key:
         raise FlowRefused("a signal must name the key of its workflow")
     target = _provisional_target(namespace, message.service_name, SIGNAL_HANDLER, message.key)
-    return ResolvedCall(target, stand_in=StandIn(MessageKind.SIGNAL, deployment=sender.id))
+    stand_in = StandIn(MessageKind.SIGNAL, deployment=sender.id, start_declaration=message.start_declaration)
+    return ResolvedCall(target, stand_in=stand_in)
 
 
 def _provisional_target(namespace: str, reference: str, handler: str, key: str | None) -> Target:

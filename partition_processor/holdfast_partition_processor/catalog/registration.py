@@ -3,14 +3,11 @@
 The result is a *deployment*: one version of an app at one address. Each of its services gets a *revision* number, and
 the deployment with the highest one is the newest.
 
-====================  =======================  =====================================================
 address known         same services as before  outcome
-====================  =======================  =====================================================
 no                                             CREATED: new id, next revision of each service
 yes                   yes, and no force        UNCHANGED
 yes                   no, or force             OVERWRITTEN: same id, next revision of each service;
                                                services that it no longer offers are removed
-====================  =======================  =====================================================
 
 `apply` calls `number_revisions` again, so two registrations that were planned concurrently still get different
 revisions, in the order of the log.
@@ -26,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog import failure_handlers, subscriptions
-from holdfast_partition_processor.catalog.catalog import Catalog
+from holdfast_partition_processor.catalog.catalog import OWN_SDK, Catalog
 from holdfast_partition_processor.catalog.codecs import with_codec_mark
 from holdfast_partition_processor.catalog.in_use import offers_of, revisions_of
 from holdfast_partition_processor.catalog.limit_checks import (
@@ -35,6 +32,7 @@ from holdfast_partition_processor.catalog.limit_checks import (
     conflict_notes,
     expiry_notes,
 )
+from holdfast_partition_processor.catalog.newer_fields import field_history, loss_notes
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     colliding,
@@ -149,9 +147,18 @@ def plan_registration(
         metadata=metadata,
         http=manifest.http,
     )
+    if planned.sdk.startswith(OWN_SDK):
+        history = field_history(catalog.deployments.values(), _predecessors(catalog, planned), planned, now_ms)
+        planned = replace(planned, metadata=tuple(dict((*metadata, *history)).items()))
     outcome = RegistrationOutcome.CREATED if known is None else RegistrationOutcome.OVERWRITTEN
     numbered = number_revisions(with_codec_mark(planned, manifest.has_codec), catalog.deployments.values())
     return Registration(outcome, numbered, tuple(describe_changes(catalog, known, numbered)))
+
+
+def _predecessors(catalog: Catalog, planned: Deployment) -> list[Deployment]:
+    """Return the deployments that are in use for the services of a new one."""
+    in_use = (catalog.services[each.name].deployment for each in planned.services if each.name in catalog.services)
+    return list({each.id: each for each in in_use}.values())
 
 
 def unchanged_registration(catalog: Catalog, known: Deployment, *notes: str) -> Registration:
@@ -300,6 +307,7 @@ def describe_changes(catalog: Catalog, known: Deployment | None, planned: Deploy
         removed = before.keys() - after.keys()
         if removed:
             yield f"service {service.name!r} no longer has: {', '.join(sorted(removed))}"
+    yield from loss_notes(_predecessors(catalog, planned), planned)
     yield from conflict_notes(catalog, planned)
     yield from expiry_notes(planned)
     offered = {service.name for service in planned.services}

@@ -92,14 +92,14 @@ def replace_schedule(previous: ScheduleSpec | None, spec: ScheduleSpec, is_only:
     return by_due_time if previous.target == by_due_time.target else spec
 
 
-def with_shape(previous: ScheduleSpec | None, spec: ScheduleSpec, shape: str) -> ScheduleSpec:
-    """Record the shape that the handler takes now, since a schedule outside the code outlasts releases.
+def with_declaration(previous: ScheduleSpec | None, spec: ScheduleSpec, shape: str, declared: bytes) -> ScheduleSpec:
+    """Record the input that the handler takes now, since a schedule outside the code outlasts releases.
 
-    An unchanged input keeps the shape for which it was written.
+    ``declared`` comes from `ResolvedHandler.declared`. An unchanged input keeps what it was written for.
     """
     if previous is not None and previous.target == spec.target and previous.input.startswith(spec.input):
         return replace(spec, input=previous.input)
-    return replace(spec, input=spec.input + shape_field(shape))
+    return replace(spec, input=spec.input + shape_field(shape) + declared)
 
 
 def replace_declared_schedules(previous: dict[str, ScheduleSpec], service: Service) -> Service:

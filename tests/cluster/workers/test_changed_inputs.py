@@ -1,11 +1,23 @@
 """Calls between two versions, and calls that were accepted before a release, when a handler's input has changed."""
 
 import asyncio
+import os
+import sys
 from dataclasses import dataclass
 
 import pytest
 
-from holdfast import Client, Context, ObjectContext, Service, TerminalError, VirtualObject
+from holdfast import (
+    Client,
+    Context,
+    Handler,
+    ObjectContext,
+    Service,
+    TerminalError,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+)
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.shared_nodes import shared
@@ -200,7 +212,7 @@ async def test_calls_with_a_new_parameter_run_on_the_ramp_or_are_stranded_by_a_r
                 await soon(lambda: stranded() == set(NEW_CALLS), "they are stranded")
                 wanted = deployment_of(node, "tills-2")
                 resumed = await asyncio.to_thread(node.cli, "invocations", "resume", sent[1].id, "--on", wanted)
-                assert (resumed.code, f"reset {sent[1].id} --from 1 --on {wanted}" in resumed.err) == (0, True), resumed
+                assert (resumed.code, resumed.err, await sent[1].result()) == (0, "", 8)
             await soon(lambda: node.cli("deployments", "remove", deployment_of(node, "tills-2")).code == 0, "removed")
             await soon(lambda: node.cli("invocations", "resume", sent[0].id).code == 0, "it is between two attempts")
         async with worker(node, "tills-3", billing("tills", is_new=True)):
@@ -215,7 +227,7 @@ def deployment_of(node, version):
 
 async def test_a_waiting_send_holds_its_key_and_status_counts_the_calls_behind_it(node):
     def release(kind):
-        ledger = VirtualObject("ledger", on_misfit="wait")
+        ledger = VirtualObject("ledger")
 
         @ledger.handler
         async def book(ctx: ObjectContext, entry: kind) -> list[str]:
@@ -237,3 +249,95 @@ async def test_a_waiting_send_holds_its_key_and_status_counts_the_calls_behind_i
         assert "at least 2 invocations wait behind it" in trouble["summary"]
         async with worker(node, "ledger-2", new):
             assert await behind[-1].result() == ["first", "2", "3"]
+
+
+@dataclass
+class Rebated:
+    name: str
+    rebate: int = 0
+
+
+RENAMED = dataclass(type("Rebated", (), {"__annotations__": {"name": str, "discount": int}, "discount": 0}))
+
+
+async def test_an_input_that_only_the_version_in_use_fits_leaves_the_canary_and_can_be_moved_back(node):
+    (old, _), (new, _) = shop("turns", Rebated, None), shop("turns", Discounted, None)
+    body = {"name": "tea", "rebate": 3}
+
+    def troubles():
+        return [each for each in node.cli("status", "--json").json["troubles"] if each["service"] == "turns"]
+
+    async with (
+        Client(node.address) as client,
+        asyncio.timeout(120),
+        worker(node, "turns-1", old),
+        worker(node, "turns-2", new, ramp=99),
+    ):
+        assert await client.call_by_name("turns", "pay", body) == repr(Rebated("tea", 3))
+        for _ in range(5):
+            with pytest.raises(TerminalError, match="is not valid"):
+                await client.call_by_name("turns", "pay", "tea")
+        await command(node, "workers", "promote", "turns-2")
+        sent = await client.send(Handler(old.handlers["pay"]), Rebated("tea", 3))
+        [trouble] = await soon(lambda: [each for each in troubles() if each["kind"] == "stranded"], "it waits")
+        assert "`rebate`" in trouble["reason"]
+        await command(node, "invocations", "resume", sent.id, "--on", deployment_of(node, "turns-1"))
+        assert await sent.result() == repr(Rebated("tea", 3))
+
+
+async def test_other_types_under_the_same_version_are_checked_like_a_new_version(node):
+    async def with_rebate(ctx: ObjectContext) -> int:
+        ctx.set("order", order := await ctx.get("order", Rebated, Rebated("tea", 3)))
+        return order.rebate
+
+    async def with_discount(ctx: ObjectContext) -> int:
+        return (await ctx.get("order", RENAMED)).discount
+
+    old, new = VirtualObject("in-place"), VirtualObject("in-place")
+    old.handler(name="read")(with_rebate)
+    new.handler(name="read")(with_discount)
+    async with Client(node.address) as client, asyncio.timeout(120):
+        async with worker(node, "in-place", old):
+            assert await client.call_by_name("in-place", "read", key="a") == 3
+        async with worker(node, "in-place", new):
+            sent = await client.send_by_name("in-place", "read", key="a")
+            await soon(lambda: "`rebate`" in node.done("invocations", "why", sent.id), "it waits")
+        async with worker(node, "in-place", old):
+            assert await sent.result() == 3
+
+
+CLAIMS = """
+from holdfast import Workflow, WorkflowContext, serve
+
+claims = Workflow("claims")
+
+@claims.main
+async def claim(ctx: WorkflowContext) -> bool:
+    await ctx.run(int)
+    return await ctx.signal("approval", bool)
+
+serve([claims])
+"""
+
+
+async def test_a_removed_wait_for_a_signal_is_noticed_after_the_old_worker_was_killed(node, tmp_path):
+    claims = Workflow("claims")
+
+    @claims.main
+    async def claim(ctx: WorkflowContext) -> bool:
+        await ctx.run(int)
+        return True
+
+    (tmp_path / "claims.py").write_text(CLAIMS)
+    environment = {**os.environ, "HOLDFAST_CONNECT": node.address, "HOLDFAST_VERSION": "claims-1"}
+    old = await asyncio.create_subprocess_exec(sys.executable, tmp_path / "claims.py", env=environment)
+    async with Client(node.address) as client:
+        try:
+            await soon(lambda: "claims-1" in node.done("workers", "list"), "it is registered")
+            sent = await client.send(claim["1"])
+            await soon(lambda: "signal 'approval'" in node.done("invocations", "why", sent.id), "it waits")
+        finally:
+            old.kill()
+            await old.wait()
+        async with worker(node, "claims-2", claims):
+            await soon(lambda: "does not wait for there" in node.done("invocations", "why", sent.id), "it is stranded")

@@ -216,16 +216,14 @@ async def test_a_job_that_a_rollback_has_stranded_runs_on_the_version_that_sent_
         sent = await client.send(mail, "ada", "de")
         await soon(lambda: "it is stranded" in node.done("invocations", "why", sent.id), "it is stranded")
         commands = await asyncio.to_thread(advice, node, sent)
-        pause, reset = (shlex.split(each.replace("DEPLOYMENT", deployment_of(node, f"{name}-2"))) for each in commands)
-        await command(node, *pause)
-        await soon(lambda: "is paused" in node.done("invocations", "why", sent.id), "its attempt has ended")
-        await command(node, *reset)
+        [resume] = (shlex.split(each.replace("DEPLOYMENT", deployment_of(node, f"{name}-2"))) for each in commands)
+        await command(node, *resume)
         await sent.result()
     assert mails == [("ada", "de")]
 
 
 async def test_the_manual_moves_a_stranded_workflow_that_has_received_a_signal(node):
-    old, new = (Workflow("signalled", on_misfit="wait") for _ in range(2))
+    old, new = (Workflow("signalled") for _ in range(2))
 
     @old.main(name="order")
     async def order_without_note(ctx: WorkflowContext, item: str) -> str:
@@ -241,10 +239,6 @@ async def test_the_manual_moves_a_stranded_workflow_that_has_received_a_signal(n
         await soon(lambda: "it is stranded" in node.done("invocations", "why", sent.id), "it is stranded")
         await client.signal(order["7"], "paid", "by card")
         deployment = deployment_of(node, "signalled-2")
-        pause, reset = (
-            shlex.split(each.replace("DEPLOYMENT", deployment)) for each in in_the_manual(node, sent, old.name)
-        )
-        await command(node, *pause)
-        await soon(lambda: "is paused" in node.done("invocations", "why", sent.id), "its attempt has ended")
-        await command(node, *reset)
+        [resume] = in_the_manual(node, sent, old.name)
+        await command(node, *shlex.split(resume.replace("DEPLOYMENT", deployment)))
         assert await sent.result() == "tea, a gift, by card"

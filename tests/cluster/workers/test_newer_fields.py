@@ -212,7 +212,7 @@ async def test_a_revert_under_a_new_name_drops_no_field(node):
             assert [await each.result() for each in (begun, total, late)] == [80] * 3
 
 
-async def test_a_removed_field_stops_only_the_invocations_from_before(node):
+async def test_a_field_that_a_release_has_only_removed_stops_nothing(node):
     async with Client(node.address) as client, asyncio.timeout(120):
         async with worker(node, "gone-1", *shop("gone", NEW)):
             await client.call_by_name("gone-cart", "keep", REDUCED, key="a")
@@ -223,9 +223,7 @@ async def test_a_removed_field_stops_only_the_invocations_from_before(node):
             await client.signal(begun.id, "go", "now")
             assert await client.call_by_name("gone-cart", "total", key="a") == 100
             assert await client.call_by_name("gone", "pay", REDUCED) == 100
-            await soon(lambda: {"gone/pay", "gone/pay_later"} <= stranded(node).keys(), "both are stranded")
-        async with worker(node, "gone-1", *shop("gone", NEW)):
-            assert [await each.result() for each in (begun, accepted)] == [80] * 2
+            assert [await each.result() for each in (begun, accepted)] == [100] * 2
 
 
 def counter(name, kind):

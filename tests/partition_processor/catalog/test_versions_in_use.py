@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.input_changes import changed_at_ms
+from holdfast_partition_processor.catalog.newer_fields import lost_by
 from holdfast_partition_processor.catalog.presence import Presence
 from holdfast_partition_processor.catalog.registration import (
     IncompatibleDeployment,
@@ -136,6 +136,7 @@ def test_a_release_does_not_restart_the_interval_of_a_schedule_that_starts_now(s
         services=(service(every_ms=172_800_000, start_ms=start_ms),),
         sdk="",
         http=None,
+        has_codec=False,
         min_protocol_version=PROTOCOL_VERSION,
         max_protocol_version=PROTOCOL_VERSION,
     )
@@ -150,7 +151,7 @@ def test_a_worker_whose_sdk_tells_namesakes_apart_joins_the_version_of_one_that_
         handler = replace(service().handlers[0], input=c.PayloadRule(json_schema=json.dumps(schema)))
         protocols = {"min_protocol_version": PROTOCOL_VERSION, "max_protocol_version": PROTOCOL_VERSION}
         services = (replace(service(), handlers=(handler,)),)
-        return WorkerOffer("v1", SimpleNamespace(sdk="", http=None, services=services, **protocols))
+        return WorkerOffer("v1", SimpleNamespace(sdk="", http=None, has_codec=False, services=services, **protocols))
 
     row = plan_version(Catalog.of([]), offer("Order", Order="Order"), "1", 1).deployment
     catalog = Catalog.of([replace(row, revisions=(1,))])
@@ -300,8 +301,9 @@ def release(rows, number, at_ms, *fields, title="Order"):
     offered = service()
     handler = replace(offered.handlers[0], input=c.PayloadRule(json_schema=json.dumps(schema)))
     manifest = SimpleNamespace(
-        sdk="sdk",
+        sdk="holdfast-python/0",
         http=None,
+        has_codec=False,
         min_protocol_version=PROTOCOL_VERSION,
         max_protocol_version=PROTOCOL_VERSION,
         services=(replace(offered, handlers=(handler,)),),
@@ -333,9 +335,10 @@ def test_a_field_is_remembered_over_later_releases_and_for_good_if_it_was_revert
     assert len(kept(rows, 200 * DAY_MS)) == 1 + is_revert
 
 
-def test_a_parameter_that_was_rolled_back_is_remembered_until_the_next_release_and_by_it():
-    old, new = release(release([], 1, 1, "a", "b", title=""), 2, DAY_MS, "a", "b", "c", title="")
-    rows = kept([replace(old, use=c.VersionUse()), stopped(new, 2 * DAY_MS)], 3 * DAY_MS)
-    assert [each.id for each in rows] == ["1", "2"]
-    (last,) = kept(release(rows, 3, 4 * DAY_MS, "a", "b", title=""), 5 * DAY_MS)
-    assert changed_at_ms(last, "shop", "buy") == 4 * DAY_MS
+@pytest.mark.parametrize(("fields", "is_retired"), [(("name",), True), (("name", "discount"), False)])
+def test_whether_a_lost_field_is_retired_is_decided_by_the_release_that_loses_it(fields, is_retired):
+    rows = release(release([], 1, 1, "name", "rebate"), 2, 10 * DAY_MS, *fields)
+    [lost] = lost_by(release(rows[-1:], 3, 20 * DAY_MS, *fields, "note")[-1])
+    assert (lost.name, lost.retired_ms) == ("rebate", 10 * DAY_MS * is_retired)
+    assert len(lost_by(release(rows, 3, 200 * DAY_MS, *fields)[-1])) == (not is_retired)
+    assert not lost_by(release(rows, 3, 20 * DAY_MS, *fields, "rebate")[-1])

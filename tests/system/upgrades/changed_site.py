@@ -16,7 +16,6 @@ from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.processes import Process
 from holdfast import SyncClient, outbox
 from tests.changed_apps import OTHER, Callee, source_of
-from tests.changed_fields import CAUGHT_BY_NODES
 from tests.changed_signatures import FAILS, WAITS
 from tests.cluster.real_node import run_cli
 from tests.waiting import eventually
@@ -86,18 +85,12 @@ class Send(NamedTuple):
     release: str  # That of its sender.
     sender: str  # "task", "client", "handler", "outbox" or "ingest".
     callee: Callee
-    is_guarded: bool  # Whether the nodes check it for the fields that only its release has.
-    is_delayed: bool
 
     def __repr__(self):
         return f"{self.callee} by {self.sender} of {self.release}, {self.moment}"
 
     def outcome_on(self, release):
-        if self.is_guarded and release != self.release and self.callee.change.name in CAUGHT_BY_NODES:
-            return WAITS
-        outcome = self.callee.outcome(self.release, release)
-        # A handler's delayed send may outlast its sender's version, so the nodes let any misfit of it wait.
-        return WAITS if outcome == FAILS and self.is_delayed and self.sender == "handler" else outcome
+        return self.callee.outcome(self.release, release)
 
 
 class Worker(NamedTuple):
@@ -181,8 +174,7 @@ class Site:
 
     def send(self, release, moment, *, delay=0):
         """Send to each callee from this release, and wait until the nodes have all that they accept."""
-        facts = self._is_guarded(release), delay > 0
-        sends = [Send(moment, release, how, each, *facts) for each in self._callees for how in self._senders(each)]
+        sends = [Send(moment, release, how, each) for each in self._callees for how in self._senders(each)]
         by_key = {f"send-{number}": each for number, each in enumerate(sends, len(self._sends))}
         self._sends |= by_key
         orders = [(each.sender, each.callee.kind, each.callee.change.name, key, delay) for key, each in by_key.items()]
@@ -199,12 +191,6 @@ class Site:
             return sorted(self._keys.values()) == sorted(self._sends.keys() - self._refused)
 
         eventually(have_arrived, "the sends have arrived", SECONDS_MAX)
-
-    def _is_guarded(self, release):
-        """Nodes guard a new field once a worker has declared it, and a removed one in the sends from before that."""
-        if release == "new":
-            return "new" in self._released
-        return "old" in self.workers and "new" not in self._released
 
     def _invocations(self):
         """Yield the newest first, and read only as many pages as the caller takes."""

@@ -364,10 +364,9 @@ def _stranded_remedy(_: Cause, invocation: pb.Invocation) -> str:
     remedy = "deploy a release that fits, which takes it by itself"
     if not (invocation.retry_count and invocation.last_failure_code == NEWER_FIELD):
         remedy += ", or start a worker of the version it was made for"
-    elif invocation.journal_size <= 1:  # Only a reset chooses its version; see `needs_ramp`.
-        pause = "" if invocation.status == pb.PAUSED else f"`holdfast invocations pause {invocation.id}` and "
-        reset = f"`holdfast invocations reset {invocation.id} --from 1 --on DEPLOYMENT`"
-        remedy = f"run it on a version that fits and has workers, with {pause}{reset}; or {remedy}"
+    elif invocation.journal_size <= 1:
+        resume = f"`holdfast invocations resume {invocation.id} --on DEPLOYMENT`"
+        remedy = f"run it on a version that fits and has workers, with {resume}; or {remedy}"
     if invocation.cancelled_at_ms:
         remedy += "; only then can it undo its work"
     if invocation.status == pb.PAUSED:

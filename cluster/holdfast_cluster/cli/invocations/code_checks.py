@@ -40,9 +40,8 @@ def report_resumed(
 
 
 def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str], *, is_recent: bool) -> None:
-    """Warn of those that are not on the requested deployment, or whose attempts ignore it. Raises CommandFailed."""
+    """Warn of those that are not on the requested deployment. Raises CommandFailed."""
     from holdfast_proto import admin_pb2
-    from holdfast_proto.features.workers import NEWER_FIELD
     from holdfast_proto.notation.remedy import AUTO, LATEST
 
     @cache
@@ -52,26 +51,14 @@ def _warn_of_unmoved(node: Connection, where: str, ids: Sequence[str], *, is_rec
         return str(node.rpc(node.admin.GetService, admin_pb2.GetServiceRequest(name=service)).deployment_id)
 
     knows_target = is_recent or where not in (AUTO, LATEST)
-    stranded: list[str] = []
     elsewhere: list[str] = []
     for start in range(0, len(ids), LISTED_AT_ONCE):
         request = admin_pb2.ListInvocationsRequest(ids=ids[start : start + LISTED_AT_ONCE], page_size=LISTED_AT_ONCE)
         for each in node.rpc(node.admin.ListInvocations, request).invocations:
-            if each.journal_size <= 1 and each.last_failure_code == NEWER_FIELD:  # See `needs_ramp`.
-                stranded.append(each.id)
-            elif knows_target and each.deployment_id and each.deployment_id != wanted(each.service):
+            if knows_target and each.deployment_id and each.deployment_id != wanted(each.service):
                 elsewhere.append(each.id)
-    if stranded or elsewhere:
-        add_fields(not_moved=stranded + elsewhere)
-    if stranded:
-        target = "DEPLOYMENT" if where in (AUTO, LATEST) else where
-        _warn(
-            stranded,
-            "work that is stranded by its input goes to the canary or the version in use. To choose a version, run "
-            f"`holdfast invocations pause {stranded[0]}` and "
-            f"`holdfast invocations reset {stranded[0]} --from 1 --on {target}`",
-        )
     if elsewhere:
+        add_fields(not_moved=elsewhere)
         why = "--on auto leaves work that is pinned, or on newer code such as a canary. " if where == AUTO else ""
         _warn(elsewhere, f"{why}`holdfast invocations describe {elsewhere[0]}` shows its deployment")
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from holdfast_cluster.core.ingress import plain_text
 from holdfast_cluster.core.ingress.id_generator import UNIQUE
-from holdfast_cluster.core.ingress.ingress import Callee, Ingress
+from holdfast_cluster.core.ingress.ingress import Ingress
 from holdfast_cluster.core.ingress.payloads import call_attributes, of_grpc, record_as_json
 from holdfast_cluster.core.routing.ingress_error import IngressError, Unregistered, from_catalog
 from holdfast_cluster.core.security.caller import ANONYMOUS, ANYONE, Caller
@@ -26,7 +26,7 @@ from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto import protocol_pb2 as protocol
 from holdfast_proto.names.namespaces import local_name, qualify
-from holdfast_proto.values.readings import ALL_REQUIRED, DECLARATION_SEPARATOR, accepted_shape
+from holdfast_proto.values.declarations import SEPARATOR
 
 
 def call_of(ingress: Ingress, caller: Caller, record: pb.IngestRecord, fresh: bytes) -> Invoke:
@@ -38,7 +38,7 @@ def call_of(ingress: Ingress, caller: Caller, record: pb.IngestRecord, fresh: by
         callee = callee.for_caller(caller)
     if record.lacks_codec:
         plain_text.check_call(callee.resolved, record.body)
-    callee = _written_for(callee, record.written_for)
+    callee = callee.written_for(record.written_for)
     wanted = callee.resolved.handler.input.content_type
     headers, body = record_as_json(_headers_of(record), record.body, wanted)
     content_type, key = headers.get("content-type", wanted), _idempotency_key_of(record)
@@ -65,7 +65,7 @@ def _stand_in_for(ingress: Ingress, caller: Caller, record: pb.IngestRecord, fre
     except CatalogError as error:
         raise from_catalog(error) from None
     kept = protocol.InputCommandMessage(value=protocol.Value(content=record.body))
-    if DECLARATION_SEPARATOR in record.written_for:
+    if SEPARATOR in record.written_for:
         kept.declaration = record.written_for
     else:
         kept.shape = record.written_for
@@ -113,11 +113,3 @@ def _headers_of(record: pb.IngestRecord) -> dict[str, str]:
 
 def _idempotency_key_of(record: pb.IngestRecord) -> str | None:
     return record.idempotency_key if record.HasField("idempotency_key") else None
-
-
-def _written_for(callee: Callee, text: str) -> Callee:
-    """Add a record's shape and, if it is a job, its declaration. ``text`` is as in `IngestRecord.written_for`."""
-    shape, is_job, _ = text.partition(DECLARATION_SEPARATOR)
-    accepted = accepted_shape(callee.resolved.shape, shape)
-    is_own = shape and accepted == shape.removeprefix(ALL_REQUIRED)
-    return callee.with_shape(accepted if is_own else callee.resolved.unnamed_shape, text if is_job else "")

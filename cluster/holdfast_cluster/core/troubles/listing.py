@@ -11,6 +11,7 @@ from holdfast_cluster.core.troubles.causes import by_family, varies
 from holdfast_cluster.core.troubles.kinds import Key, describe, has_settled, key_of, resolved_message
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.features.workers import NEWER_FIELD
 from holdfast_proto.names.namespaces import namespace_of
 from holdfast_proto.notation.text import with_address_option
 from holdfast_proto.system.wall_clock import wall_clock_ms
@@ -31,7 +32,7 @@ Identity = tuple[Key, tuple[object, ...]]
 def listed(reports: Iterable[pb.Trouble], catalog: Catalog) -> list[pb.Trouble]:
     """Merge the reports of each trouble into the first one, describe it, and sort the result, the worst first."""
     found: dict[Identity, pb.Trouble] = {}
-    reports = list(reports)
+    reports = _without_retries_of_stranded(list(reports))
     _join_causes([each for each in reports if each.kind in _BY_CAUSE and each.circumstance != pb.Trouble.BY_OPERATOR])
     for report in reports:
         report.namespace = _namespace(report, catalog)
@@ -40,6 +41,18 @@ def listed(reports: Iterable[pb.Trouble], catalog: Catalog) -> list[pb.Trouble]:
             _add(known, report)
             describe(known)
     return sorted(found.values(), key=_rank)
+
+
+def _without_retries_of_stranded(reports: list[pb.Trouble]) -> list[pb.Trouble]:
+    """Work that waits for code that fits is also retried. It is reported only as stranded, which names the way out."""
+    stranded = {(each.service, each.handler) for each in reports if each.kind == pb.Trouble.STRANDED}
+    return [
+        each
+        for each in reports
+        if each.kind not in (pb.Trouble.BACKING_OFF, pb.Trouble.FAILING)
+        or each.failure_code != NEWER_FIELD
+        or (each.service, each.handler) not in stranded
+    ]
 
 
 def _rank(trouble: pb.Trouble) -> tuple[int, bool, int, int, str]:

@@ -72,6 +72,8 @@ class FailurePolicy:
             now_ms=self._host.now_ms(),
             jitter=self._rng.random(),
         )
+        if (awaited := attempt.report.awaited) is not None and awaited.waiting_named_signals:
+            command = replace(command, awaited_signals=tuple(awaited.waiting_named_signals))
         self._judge_version(
             attempt, failed, is_repeated=not progressed and invocation.retry_count > invocation.unreached
         )

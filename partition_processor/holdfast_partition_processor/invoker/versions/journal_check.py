@@ -77,6 +77,8 @@ def request_frames(
         request.is_suspended = True
         request.waiting_signals.extend(row.waiting.signals)
         request.waiting_named_signals.extend(row.waiting.named_signals)
+    elif row.awaited_after == row.commands:
+        request.asked_signals.extend(row.awaited_signals)
     if row.has_step_records:
         records = host.read_step_records(row.id)
         request.started_steps.extend(int.from_bytes(sub, "big") for sub, record in records if record.start_token)

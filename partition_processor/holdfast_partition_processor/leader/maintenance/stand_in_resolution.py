@@ -20,6 +20,7 @@ from holdfast_partition_processor.model.limits.flow import Flow
 from holdfast_partition_processor.model.telemetry.trace import trace_headers_in
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.names.namespaces import local_name, without_prefixes
+from holdfast_proto.values.declarations import Written, declaration_in
 from holdfast_proto.values.readings import shape_field
 
 RecordResolver = Callable[[Invocation, StandIn, bytes], c.Invoke | c.Failure]
@@ -67,16 +68,27 @@ def _call_of(catalog: Catalog, row: Invocation, stand_in: StandIn, entry: bytes)
     call = handler_calls.accepted_call(catalog, stand_in, service, row.target, row.idempotency_key)
     call = catalog.within_limits(call, value, headers)
     sender = catalog.deployments.get(stand_in.deployment)
-    call = handler_calls.for_sender(catalog, call, namespace, sender, sent.headers, stand_in.shape)
+    call = handler_calls.for_sender(
+        catalog,
+        call,
+        namespace,
+        sender,
+        sent.headers,
+        Written(stand_in.shape, start_declaration=stand_in.start_declaration),
+    )
     if provisional.held:
         call = replace(call, flow=replace(call.flow or Flow(), held=provisional.held))
-    return _invoke(row, call, sent, entry if sent.shape else entry + shape_field(call.shape))
+    if not sent.shape:
+        entry += shape_field(call.shape)
+    return _invoke(row, call, sent, entry if declaration_in(sent) else entry + call.declared)
 
 
 def _signal_of(catalog: Catalog, row: Invocation, stand_in: StandIn, entry: bytes) -> c.NotifySignal:
     namespace, sent = row.target.namespace, pb.InputCommandMessage.FromString(entry)
     sender, reference = catalog.deployments.get(stand_in.deployment), local_name(row.target.service)
-    run = handler_calls.signal_of(catalog, namespace, sender, reference, row.target.key or "", sent.headers)
+    run = handler_calls.signal_of(
+        catalog, namespace, sender, reference, row.target.key or "", sent.headers, stand_in.start_declaration
+    )
     call, signal = _invoke(row, run, sent, entry=b""), notification_of(stand_in, sent)
     return c.NotifySignal(call.id, signal, start=call.start, namespace=namespace, run=run.target)
 

@@ -18,7 +18,12 @@ from holdfast_partition_processor.machine.invocation import owners
 from holdfast_partition_processor.machine.journal import readings
 from holdfast_partition_processor.machine.retention import scratch
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import CLEANUP_FORMAT, READINGS_FORMAT, WHOLE_REPORTS_FORMAT
+from holdfast_partition_processor.model.cluster.release import (
+    CLEANUP_FORMAT,
+    DECLARATIONS_FORMAT,
+    READINGS_FORMAT,
+    WHOLE_REPORTS_FORMAT,
+)
 from holdfast_partition_processor.model.command import Failure, HandlerType, Invoke, InvokedBy, Target
 from holdfast_partition_processor.model.features.scope import split
 from holdfast_partition_processor.model.ids import (
@@ -33,6 +38,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.endings import FAILURE_HEADER, FailureReport
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER_BYTES
 from holdfast_proto.names.identifiers import encode_invocation_id
+from holdfast_proto.values.declarations import declaration_in
 from holdfast_proto.values.readings import INPUT
 
 TEXT_CHARACTERS_MAX = 4_000
@@ -66,7 +72,9 @@ def call(context: ApplyContext, row: Invocation, handler: FailureHandler, failur
     headers = [each for each in entry.headers if each.key.lower() not in (*CALL_OPTION_HEADERS, FAILURE_HEADER)]
     headers.append(pb.Header(key=FAILURE_HEADER, value=_fitting_report(context, row, failure, entry.ByteSize())))
     shape = entry.shape if context.format >= READINGS_FORMAT else ""
-    entry = pb.InputCommandMessage(headers=headers, value=entry.value, shape=shape)
+    failed, entry = entry, pb.InputCommandMessage(headers=headers, value=entry.value, shape=shape)
+    if context.format >= DECLARATIONS_FORMAT:
+        entry.declaration_rest, entry.accepted_for = declaration_in(failed), failed.accepted_for
     sub = t.sortable_id(row.id)
     context.send(
         Invoke(

@@ -24,7 +24,7 @@ from holdfast_partition_processor.machine.journal.notification import key_of
 from holdfast_partition_processor.machine.limits import hold_release
 from holdfast_partition_processor.machine.retention import original_input, unread
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import EVENTS_FORMAT, READINGS_FORMAT
+from holdfast_partition_processor.model.cluster.release import DECLARATIONS_FORMAT, EVENTS_FORMAT, READINGS_FORMAT
 from holdfast_partition_processor.model.invocation import Status
 from holdfast_partition_processor.model.tables import Frame
 from holdfast_proto import endpoint_pb2 as ep
@@ -108,6 +108,8 @@ def _new_input(context: ApplyContext, update: InvocationUpdate, message: ep.Chec
     if context.format >= READINGS_FORMAT:
         entry.shape = message.shape
         entry.ClearField("readings")
+    if context.format >= DECLARATIONS_FORMAT:
+        entry.declaration, entry.declaration_rest, entry.accepted_for = "", message.declaration, 0
     return readings.with_readings(context, entry.SerializeToString(), update.sub, first_index=0, source=PROMISE)
 
 

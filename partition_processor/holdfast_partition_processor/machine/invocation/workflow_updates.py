@@ -25,7 +25,12 @@ from holdfast_partition_processor.machine.reset import earlier_runs
 from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import READINGS_FORMAT, UNLIMITED_UPDATES_FORMAT, size_failure
+from holdfast_partition_processor.model.cluster.release import (
+    DECLARATIONS_FORMAT,
+    READINGS_FORMAT,
+    UNLIMITED_UPDATES_FORMAT,
+    size_failure,
+)
 from holdfast_partition_processor.model.failures import CANCELLED
 from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.ids import workflow_id
@@ -35,6 +40,7 @@ from holdfast_proto.features.workflow_messages import START_HEADER, UPDATE_SIGNA
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, MessageType
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES
 from holdfast_proto.names.namespaces import local_name
+from holdfast_proto.values.declarations import declaration_in
 
 CANNOT_CANCEL = (
     "the run has received this update and may be applying it, so it can't be cancelled; it ends with the run's answer, "
@@ -120,6 +126,8 @@ def _signal_of(context: ApplyContext, update: InvocationUpdate) -> bytes:
     )
     if context.format >= READINGS_FORMAT:
         request.shape = entry.shape
+    if context.format >= DECLARATIONS_FORMAT:
+        request.declaration = declaration_in(entry)
     return pb.Notification(signal_name=UPDATE_SIGNAL, value=entry.value, update=request).SerializeToString()
 
 

@@ -46,6 +46,7 @@ from holdfast_partition_processor.machine.retention import key_expiry, scratch
 from holdfast_partition_processor.machine.stand_ins import messages as stand_ins
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.release import (
+    DECLARATIONS_FORMAT,
     NAMESPACES_FORMAT,
     OVERSIZED_RESULTS_FORMAT,
     READINGS_FORMAT,
@@ -340,7 +341,7 @@ def call(
     command = Invoke(
         id=callee,
         target=resolved.target,
-        input=resolved.trace + encoded_headers + _shape_field(context, resolved) + value_prefix(len(value)) + value,
+        input=resolved.trace + encoded_headers + _description(context, resolved) + value_prefix(len(value)) + value,
         by=_BY_SERVICE,
         by_id=update.id,
         sink=sink,
@@ -376,6 +377,8 @@ def _start(
     assert run is not None, "the message starts a run"
     if context.format < READINGS_FORMAT:
         run = replace(run, shape="")
+    if context.format < DECLARATIONS_FORMAT:
+        run = replace(run, declared=b"")
     origin = _from_handler(context, caller, Invoke(b"", run.target, b""), run.target)
     return start_of(origin, run, resolved.trace, headers)
 
@@ -399,7 +402,7 @@ def start_of(origin: Invoke, run: ResolvedCall, trace: bytes, headers: Sequence[
     return Invoke(
         id=invocation_id_of(run.target, None, b""),
         target=run.target,
-        input=trace + entry + shape_field(run.shape),
+        input=trace + entry + shape_field(run.shape) + run.declared,
         by=origin.by,
         by_id=origin.by_id,
         completion_retention_ms=run.completion_retention_ms,
@@ -411,7 +414,10 @@ def start_of(origin: Invoke, run: ResolvedCall, trace: bytes, headers: Sequence[
     )
 
 
-def _shape_field(context: ApplyContext, resolved: ResolvedCall) -> bytes:
+def _description(context: ApplyContext, resolved: ResolvedCall) -> bytes:
+    """Return the encoded fields that say what the callee's input was written for."""
+    if context.format >= DECLARATIONS_FORMAT:
+        return shape_field(resolved.shape) + resolved.declared
     return shape_field(resolved.shape) if context.format >= READINGS_FORMAT else b""
 
 

@@ -244,6 +244,10 @@ SET_ASIDE_FORMAT = 8
 """From this format on, a journal keeps the later answers to an awakeable; see `machine.invocation.set_aside`."""
 LAST_WORDS_FORMAT = 8
 """From this format on, a reset doubts a step that may have acted without an outcome; see `journal.last_words`."""
+DECLARATIONS_FORMAT = 8
+"""From this format on, `apply` passes the declaration of an input on; see `holdfast_proto.values.declarations`."""
+AWAITED_SIGNALS_FORMAT = 8
+"""From this format on, a row keeps the signals that a lost attempt was waiting for, for the check of a move."""
 
 SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
@@ -275,6 +279,8 @@ WAITING_CHANGES = (
     "A cancellation waits for running steps and calls, lets their successes count, and spares running cleanup.",
     "`except TerminalError` does not catch the unknown outcome of a step or a commit.",
     "A reset that would repeat a step which began and has no outcome needs force.",
+    "An update, a batch, a failure handler, a checkpoint and a handler's `or_start` wait for code that fits.",
+    "A release that removes a wait for a signal strands its invocations even if their worker was killed.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 

@@ -75,6 +75,7 @@ class StandIn(msgspec.Struct, frozen=True, array_like=True, gc=False):
     forwarded_to: bytes = b""  # Once FORWARDED.
     client: str = ""  # Of a record: the name of the token with which it was sent.
     services: tuple[str, ...] | None = None  # Of a record: the services to which that token is limited, if it is.
+    start_declaration: str = ""  # Of the input for the run that the message may start.
 
 
 def service_meant(service: str) -> str:

@@ -82,6 +82,7 @@ class Events:
             retention_ms=event.event.retention_ms,
             task=current_task_path() or 0,
             result_completion_id=self._journal.completion_id(),
+            declaration=event.event.declaration,
         )
         self._journal.command(MessageType.PUBLISH_EVENT, message, value=value)
         future = self._runner.future(_decode_receipt)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -14,14 +15,19 @@ from holdfast._values.fields import adds_only_defaults
 from holdfast._values.unset_fields import without_unset
 from holdfast.errors import TERMINAL_CODE, TerminalError
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.endpoint_pb2 import NewerField
 from holdfast_proto.features.endings import DEADLINE_HEADER
 from holdfast_proto.features.passed_headers import PASSED_HEADER, SAGA_HEADER
 from holdfast_proto.features.workflow_messages import START_HEADER, start_body
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, HANDLER_COMMANDS, PATCHED, TRAITS
+from holdfast_proto.values.declarations import Field, parse_declaration
+from holdfast_proto.values.schemas import is_default
 
 _NAMES = {code: TRAITS[code].issued_as for code in HANDLER_COMMANDS}
 _IGNORED_FIELDS = {code: traits.ignored_fields for code, traits in TRAITS.items() if traits.ignored_fields}
+_WRITTEN_FOR: tuple[Any, ...] = ("shape", "declaration", "start_declaration")
+"""Replay ignores these fields, since the callee may have gained parameters."""
 _WITH_HEADERS = (
     pb.CallCommandMessage,
     pb.OneWayCallCommandMessage,
@@ -45,10 +51,18 @@ def is_same(recorded: bytes, command: bytes) -> bool:
     return recorded.startswith(command) and (len(recorded) == len(command) or recorded.startswith(_PLACE, len(command)))
 
 
-def same(recorded_code: int, recorded: bytes, code: int, message: Message | bytes, value: Any = None) -> bool:
+def same(
+    recorded_code: int,
+    recorded: bytes,
+    code: int,
+    message: Message | bytes,
+    value: Any = None,
+    lacked: Sequence[NewerField | Field] = (),
+) -> bool:
     """Return whether ``message`` equals the recorded command, apart from the fields that may differ.
 
-    ``value`` is what the command's payload was encoded from. Its type may have gained fields with defaults.
+    ``value`` is what the command's payload was encoded from. Its type may have gained fields with defaults, and after a
+    rollback it may have lost some: the ``lacked`` ones of other versions, and those that a recorded call declares.
     """
     if recorded_code != code:
         return False
@@ -59,6 +73,7 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
     except DecodeError:
         return False
     ignored = _IGNORED_FIELDS.get(M(code), ())
+    lacked = (*lacked, *parse_declaration(getattr(before, "declaration", "")).fields)
     if code == M.ONE_WAY_CALL and not _both_delayed(before, message):
         return False
     now = COMMAND_MESSAGES[code]()
@@ -74,15 +89,16 @@ def same(recorded_code: int, recorded: bytes, code: int, message: Message | byte
         for call in calls:
             if not isinstance(call, pb.SignalWorkflowCommandMessage):
                 call.ClearField("task")  # Earlier releases did not record it, and new code may create other tasks.
-            if isinstance(call, pb.CallCommandMessage | pb.OneWayCallCommandMessage):
-                call.ClearField("shape")  # The callee may have gained parameters.
-            if isinstance(call, pb.OneWayCallCommandMessage):
-                call.ClearField("declaration")
+            for field in _WRITTEN_FOR:
+                if field in call.DESCRIPTOR.fields_by_name:
+                    call.ClearField(field)
     if isinstance(before, pb.AppendListCommandMessage) and isinstance(now, pb.AppendListCommandMessage) and value:
         is_complete = before.key == now.key and len(before.items) == len(now.items)
         items = zip(before.items, now.items, value, strict=False)
-        return is_complete and all(old == new or adds_only_defaults(old, new, item) for old, new, item in items)
-    return before == now or _same_json_value(before, now, value) or _same_failure(before, now)
+        return is_complete and all(
+            old == new or _differs_by_defaults(old, new, item, lacked) for old, new, item in items
+        )
+    return before == now or _same_json_value(before, now, value, lacked) or _same_failure(before, now)
 
 
 def drop_varying_headers(*commands: Any) -> None:
@@ -104,8 +120,8 @@ def _equate_starts(before: Any, now: Any) -> None:
                     new.value = old.value
 
 
-def _same_json_value(before: Message, now: Message, value: Any) -> bool:
-    """Return whether the commands differ only in the JSON spelling of their value, or in new fields with defaults.
+def _same_json_value(before: Message, now: Message, value: Any, lacked: Sequence[NewerField | Field]) -> bool:
+    """Return whether the commands differ only in the JSON spelling of their value, or in fields at their defaults.
 
     Equal dicts may have different orders, and releases differ in how they encode 2.0 or True for an integer.
     """
@@ -115,7 +131,27 @@ def _same_json_value(before: Message, now: Message, value: Any) -> bool:
     recorded, encoded = getattr(holder, field), getattr(other, field)
     setattr(other, field, recorded)
     recorded, encoded = without_unset(recorded), without_unset(encoded)
-    return before == now and (_same_json(recorded, encoded) or adds_only_defaults(recorded, encoded, value))
+    return before == now and (_same_json(recorded, encoded) or _differs_by_defaults(recorded, encoded, value, lacked))
+
+
+def _differs_by_defaults(recorded: bytes, encoded: bytes, value: Any, lacked: Sequence[NewerField | Field]) -> bool:
+    if lacked:
+        with suppress(ValueError, RecursionError):  # It is not JSON.
+            recorded = json.dumps(_without_defaults(json.loads(recorded), json.loads(encoded), lacked)).encode()
+    return adds_only_defaults(recorded, encoded, value)
+
+
+def _without_defaults(old: Any, new: Any, lacked: Sequence[NewerField | Field]) -> Any:
+    """Return ``old`` without the members that ``new`` lacks, and that are ``lacked`` fields at their defaults."""
+    if old.__class__ is new.__class__ is list and len(old) == len(new):
+        return [_without_defaults(*pair, lacked) for pair in zip(old, new, strict=True)]
+    if not old.__class__ is new.__class__ is dict:
+        return old
+    return {
+        name: _without_defaults(member, new.get(name), lacked)
+        for name, member in old.items()
+        if name in new or not any(each.name == name and is_default(member, each.default) for each in lacked)
+    }
 
 
 def _same_json(recorded: bytes, encoded: bytes) -> bool:

@@ -96,6 +96,8 @@ SET_ASIDE_RULES = 6
 """A signal, an answer or an event that does not fit its type is set aside, and raises nothing; see `messages`."""
 LOSSLESS_RULES = 6
 """Keys and time zones survive; see `_values.notes`. What else an open type converts is recorded or refused."""
+FIT_RULES = 6
+"""An input is read only as its declaration says, and without losing a field; see `attempt.fit`."""
 CURRENT_RULES = 6
 
 

@@ -146,6 +146,9 @@ class JournalCheck:
         if not request.is_suspended:
             if end == "waits" and journal.suspended_on.waiting_named_signals and self._last_signal in journal.unread:
                 return f'it has received signal "{self._last_signal}", but with this code {message}'
+            lost = set(request.asked_signals) - journal.signal_names(pending_only=False)
+            if lost and not journal.goes_on_with_marker:
+                return f'it waits for signal "{min(lost)}", which this code does not wait for there: {message}'
             return ""
         if journal.newly_set_aside:  # Its earlier code has read it, or else it would not have suspended here.
             return f'it has read the message "{journal.newly_set_aside}", which does not fit the type in this code'

@@ -180,7 +180,7 @@ async def test_the_input_that_a_signal_starts_a_run_with_may_be_for_the_next_rel
         assert await engine.attach(run["k"]) == ADA
 
 
-@pytest.mark.parametrize(("before", "after", "body"), [(two, one, ADA | {"note": 1}), (one, two, {"which": ADA})])
+@pytest.mark.parametrize(("before", "after", "body"), [(two, one, ADA), (one, two, {"which": ADA})])
 async def test_a_call_that_was_written_for_the_next_release_is_read_by_it(before, after, body) -> None:
     assert await result_after_release(before, after, body, "delayed") == ADA
 
@@ -191,7 +191,7 @@ async def test_an_argument_without_a_parameter_waits_for_code_that_takes_it(afte
         sent = await engine.send_by_name("files", "clean", {"which": ADA, **more})
         await engine.settle()
         await engine.deploy([app(after)], take_over=True)
-        with pytest.raises(HandlerFailed, match="accepted with the arguments which"):
+        with pytest.raises(HandlerFailed, match="unknown `"):
             await sent.result()
         await engine.deploy([app(two)], take_over=True)
         assert await sent.result() == ADA

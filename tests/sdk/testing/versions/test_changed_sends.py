@@ -13,11 +13,10 @@ import pytest
 from holdfast import Context, IngressError, Service
 from holdfast.testing import Engine
 from tests.changed_apps import KINDS, OTHER, callees_of, one_callee_of_each_change, source_of
-from tests.changed_fields import EXCEPTIONS, FIELD_CHANGES
+from tests.changed_fields import EXCEPTIONS, FIELD_CHANGES, REMOVALS
 from tests.changed_signatures import CHANGES, FAILS, WAITS, evaluate
 
 WAYS = ("before the release", "after the release", "from a handler", "by ingest")
-WAIT = {"on_misfit": "wait"}
 REFUSED = "refused"
 
 
@@ -26,15 +25,15 @@ class App(NamedTuple):
     prepare: Callable
 
 
-def app_of(release, callees, options):
-    source = source_of(release, callees, **options)
+def app_of(release, callees):
+    source = source_of(release, callees)
     return App(*evaluate("[*services.values()], prepare", source, note=lambda label, text: text))
 
 
-async def cross(sends, sender, sender_options, worker_options):
+async def cross(sends, sender):
     """Make each send, a callee with a way. Return its outcome on the other release, and then on the sender's."""
     callees, web = list(dict.fromkeys(callee for callee, _ in sends)), Service("web")
-    own, other = app_of(sender, callees, sender_options), app_of(OTHER[sender], callees, worker_options)
+    own, other = app_of(sender, callees), app_of(OTHER[sender], callees)
 
     @web.handler
     async def relay(ctx: Context, kind: str, name: str, key: str) -> str:
@@ -58,7 +57,9 @@ async def cross(sends, sender, sender_options, worker_options):
         await engine.advance(61)
         return {cell: await outcome_of(engine, ids[cell]) if cell in ids else REFUSED for cell in sends}
 
-    async with Engine([*own.services, web], replay="never") as engine:
+    async with Engine([*(own if sender == "old" else other).services, web], replay="never") as engine:
+        if sender == "new":  # Then the release that follows is a rollback.
+            await engine.deploy([*own.services, web], take_over=True)
         ids = {cell: await send(*cell) for cell in sends if cell[1] == "before the release"}
         await engine.deploy([*other.services, web], take_over=True)
         for cell in (cell for cell in sends if cell not in ids):
@@ -85,8 +86,8 @@ def one_of_each_change(seed):
     return [(callee, draws.choice(WAYS)) for callee in one_callee_of_each_change(draws.random())]
 
 
-async def check_table(sends, sender, options):
-    on_other, in_the_end = await cross(sends, sender, options, options)
+async def check_table(sends, sender):
+    on_other, in_the_end = await cross(sends, sender)
     wanted = {cell: cell[0].outcome(sender, OTHER[sender]) for cell in sends}
     assert on_other == wanted
     assert in_the_end == {cell: wanted[cell] or cell[0].outcome(sender, sender) for cell in sends}
@@ -94,37 +95,23 @@ async def check_table(sends, sender, options):
 
 @pytest.mark.parametrize("sender", OTHER)
 async def test_a_job_runs_with_its_arguments_or_waits(sender):
-    await check_table([(callee, way) for callee in callees_of(["task"], CHANGES) for way in WAYS], sender, {})
+    await check_table([(callee, way) for callee in callees_of(["task"], CHANGES) for way in WAYS], sender)
 
 
 @pytest.mark.parametrize("sender", OTHER)
-async def test_with_the_option_a_send_runs_with_all_its_fields_or_waits(sender, seed):
-    await check_table(one_of_each_change(seed), sender, WAIT)
+async def test_a_send_runs_with_all_its_fields_or_waits(sender, seed):
+    await check_table(one_of_each_change(seed), sender)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("sender", OTHER)
-async def test_with_the_option_each_way_of_sending_follows_the_table(sender, kind):
-    await check_table([(callee, way) for callee in callees_of([kind]) for way in WAYS], sender, WAIT)
+async def test_each_way_of_sending_follows_the_table(sender, kind):
+    await check_table([(callee, way) for callee in callees_of([kind]) for way in WAYS], sender)
 
 
-@pytest.mark.parametrize("sender", ["new", pytest.param("old", marks=pytest.mark.long)])
-async def test_the_senders_option_alone_makes_a_send_end_like_a_job_without_it(sender, seed):
-    sends = one_of_each_change(seed)
-    jobs = [(callee._replace(kind="task"), way) for callee, way in sends]
-    for got, of_jobs in zip(await cross(sends, sender, WAIT, {}), await cross(jobs, sender, {}, {}), strict=True):
-        assert got == {cell: of_jobs[job] for cell, job in zip(sends, jobs, strict=True)}
-
-
-@pytest.mark.parametrize("sender", ["old", pytest.param("new", marks=pytest.mark.long)])
-async def test_the_workers_option_alone_changes_nothing(sender, seed):
-    sends = one_of_each_change(seed)
-    assert await cross(sends, sender, {}, WAIT) == await cross(sends, sender, {}, {})
-
-
-def test_only_the_exceptions_of_the_table_fail_or_lose_a_value():
-    for callee in callees_of(["task"], [each for each in FIELD_CHANGES if each not in EXCEPTIONS]):
+def test_only_the_exceptions_and_removals_of_the_table_fail_or_lose_a_value():
+    for callee in callees_of(["task"], [each for each in FIELD_CHANGES if each not in (*EXCEPTIONS, *REMOVALS)]):
         for sender, worker in OTHER.items():
             if (outcome := callee.outcome(sender, worker)) is not WAITS:
                 sent = re.findall(r"\b(?:\d+|True)\b", getattr(callee.change, f"{sender}_call"))

@@ -12,13 +12,14 @@ import pydantic
 import pytest
 
 from holdfast import Context, IngressError, RetryableError, RetryPolicy, Service, TerminalError, outbox
-from holdfast._calls.declaration import declaration_of, parse_declaration
-from holdfast._calls.sender import sender_of
+from holdfast._calls.declaration import declaration_of
+from holdfast._handler.attempt.inputs import _is_outdated
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_cluster.programs.sources.outbox.row import record_of
 from holdfast_proto.endpoint_pb2 import Open
 from holdfast_proto.ingress_pb2 import InvokeRequest, Target
 from holdfast_proto.protocol_pb2 import InputCommandMessage
+from holdfast_proto.values.declarations import END_OF_HEAD, parse_declaration
 from tests.changed_signatures import CHANGES, TYPES, evaluate, task_source
 
 
@@ -58,18 +59,12 @@ async def test_a_job_that_has_waited_still_has_its_attempts_and_runs_at_most_onc
     assert sorted(runs, key=str) == [500, "hi", "hi", "hi"]
 
 
-async def test_calls_and_sends_to_handlers_keep_their_400():
-    (_, task, _), (jobs, _, _), old, new = release("user: str"), release("user: int"), Service("a"), Service("a")
+async def test_a_clients_call_and_a_send_by_name_keep_their_400():
+    (_, task, _), (jobs, _, _) = release("user: str"), release("user: int")
 
-    @old.handler(name="greet")
-    async def by_name(ctx: Context, user: str) -> None: ...
-
-    @new.handler(name="greet")
-    async def by_number(ctx: Context, user: int) -> None: ...
-
-    async with Engine([jobs, new]) as engine:
+    async with Engine([jobs]) as engine:
         untyped = await engine.send_by_name("jobs", "export", "ada")
-        for result in (engine.call(task, "ada"), untyped.result(), (await engine.send(by_name, "ada")).result()):
+        for result in (engine.call(task, "ada"), untyped.result()):
             with pytest.raises(TerminalError, match="is not valid") as failure:
                 await result
             assert failure.value.code == 400
@@ -142,7 +137,7 @@ async def test_a_caller_may_name_the_fields_of_a_handlers_only_parameter():
     async def stub(ctx: Context, event: str, user: int) -> Any: ...
 
     @events.handler
-    async def track(ctx: Context, event) -> Any:
+    async def track(ctx: Context, event: dict) -> Any:
         return event
 
     async with Engine([events]) as engine:
@@ -192,12 +187,12 @@ async def test_a_job_survives_becoming_a_handler_with_bytes_and_checkpoints():
 
 
 def test_a_declaration_does_not_describe_the_input_that_a_checkpoint_has_left_for_a_restart():
-    def sender(shape):
-        entry = InputCommandMessage(shape=shape, declaration="*user;00000000")
-        return sender_of(entry, Open(), b"", release("user, page=0")[1].definition).other_release
+    def is_outdated(shape, written):
+        return _is_outdated(InputCommandMessage(shape=shape, declaration=f"{written};00000000"), Open())
 
-    assert sender("*user").only_name == sender("user_id,page").only_name == "user"
-    assert sender("user,page") is None
+    assert not is_outdated("*user", "*user")
+    assert not is_outdated("user_id,page", "*user")
+    assert is_outdated("user,page", "*user")
 
 
 async def test_a_send_replays_after_its_task_has_changed():
@@ -357,7 +352,7 @@ async def test_an_invalid_input_is_logged_after_a_handlers_send_but_not_after_it
 def declaration(kind):
     def export(value: kind) -> None: ...
 
-    return Service("jobs").task(export).definition.declaration
+    return Service("jobs").task(export).definition.declaration.partition(END_OF_HEAD)[0]
 
 
 def test_a_declaration_ignores_documentation_and_defaults_but_not_constraints():
@@ -371,7 +366,9 @@ def test_a_declaration_ignores_documentation_and_defaults_but_not_constraints():
 
 def test_declarations_are_the_same_on_each_supported_python_and_pydantic():
     _, task, _ = release("data: bytes, job: Export, kind: Kind | None = None")
-    assert task.definition.declaration == "data,job,kind;49a8e5a3;data=base64;job=record"
+    assert (
+        task.definition.declaration == "data,job,kind;49a8e5a3;data=base64;job=record;+;,kind=null;:Export;.month;.user"
+    )
     assert declaration(evaluate("Order", MODEL)) == "*value;afea7550;value=record"
 
 
@@ -399,8 +396,8 @@ def test_any_text_is_a_declaration_and_each_own_one_is_read_back():
 
     for change in CHANGES:
         parameters = release(change.new)[1].definition.parameters
-        assert parse_declaration(declaration_of(parameters)).written_shape == parameters.written_shape
+        assert parse_declaration(declaration_of(parameters)).shape == parameters.written_shape.removeprefix("!")
     draws = random.Random(1)
     for _ in range(2_000):
-        text = "".join(draws.choices("*!,;=ab ", k=draws.randrange(12)))
-        assert text.startswith(parse_declaration(text).written_shape)
+        text = "".join(draws.choices("*!,;=:.[%+ab ", k=draws.randrange(12)))
+        assert parse_declaration(text).shape in text

@@ -1,7 +1,6 @@
-"""Whose ``on_misfit`` counts, what it does not cover, and the warning without it."""
+"""Which inputs wait for code that fits, which get 400, and what ``on_misfit`` changes."""
 
 import asyncio
-import logging
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field, make_dataclass
@@ -10,8 +9,7 @@ import msgspec
 import pydantic
 import pytest
 
-from holdfast import Context, DefinitionError, Service, TerminalError, VirtualObject, Workflow, WorkflowContext
-from holdfast._handler.attempt import ignored_fields
+from holdfast import Context, DefinitionError, Service, TerminalError, VirtualObject, Workflow
 from holdfast._values.fields import dropped_members
 from holdfast.testing import Engine
 from tests.sdk.testing.step_tools import row_of
@@ -34,11 +32,6 @@ class Discounted:
 @dataclass
 class Plain:
     cents: int
-
-
-@pytest.fixture(autouse=True)
-def without_earlier_warnings(monkeypatch):
-    monkeypatch.setattr(ignored_fields, "_warned", set())
 
 
 def release(kind, on_misfit="wait", *, is_task=False, **options):
@@ -72,19 +65,39 @@ async def sent(sender, worker, value):
         return await outcome(engine, await engine.send(sender[1], value))
 
 
-@pytest.mark.parametrize("worker", ["wait", "fail"])
-@pytest.mark.parametrize(("sender", "expected"), [("wait", WAITS), ("fail", FAILS)])
-async def test_the_senders_option_decides_about_parameters(sender, worker, expected):
-    assert await sent(release(str, sender), release(int, worker), "ada") == expected
-
-
 @pytest.mark.parametrize("is_task", [False, True])
 @pytest.mark.parametrize("worker", ["wait", "fail"])
 @pytest.mark.parametrize("sender", ["wait", "fail"])
-async def test_fields_need_the_option_in_both_releases(sender, worker, is_task):
-    releases = release(Rebated, sender, is_task=is_task), release(Discounted, worker, is_task=is_task)
-    expected = WAITS if sender == worker == "wait" else repr(Discounted(1_000))
-    assert await sent(*releases, Rebated(1_000, 300)) == expected
+@pytest.mark.parametrize(("old", "new", "value"), [(str, int, "ada"), (Rebated, Discounted, Rebated(1_000, 300))])
+async def test_the_workers_option_fails_only_a_handlers_input(old, new, value, sender, worker, is_task):
+    releases = release(old, sender, is_task=is_task), release(new, worker, is_task=is_task)
+    assert await sent(*releases, value) == (FAILS if worker == "fail" and not is_task else WAITS)
+
+
+async def test_an_input_that_was_accepted_before_the_release_waits_despite_the_option():
+    old, bill = release(str, "fail")
+    async with Engine([old]) as engine:
+        handle = await engine.options(delay=1).send(bill, "ada")
+        await engine.deploy([release(int, "fail")[0]])
+        assert await outcome(engine, handle) == WAITS
+
+
+async def test_an_undeclared_input_is_taken_to_be_for_the_version_that_accepted_it():
+    body = {"cents": 1_000, "rebate": 300, "livemode": True}
+    async with Engine([release(Rebated)[0]]) as engine:
+        assert await engine.call_by_name("shop", "bill", body) == repr(Rebated(1_000, 300))
+        earlier = await engine.options(delay=1).send_by_name("shop", "bill", body)
+        await engine.deploy([release(Discounted)[0]])
+        assert await outcome(engine, earlier) == WAITS
+        assert await outcome(engine, await engine.send_by_name("shop", "bill", body)) == repr(Discounted(1_000))
+        assert await outcome(engine, await engine.send_by_name("shop", "bill", "tea")) == FAILS
+
+
+async def test_a_field_stays_retired_when_a_later_release_adds_another():
+    async with Engine([release(Rebated)[0]]) as engine:
+        for kind in (Plain, Discounted):
+            await engine.deploy([release(kind)[0]])
+            assert await outcome(engine, await engine.send(release(Rebated)[1], Rebated(7, 1))) == repr(kind(7))
 
 
 async def refused_by_a_validator(sender, worker):
@@ -106,12 +119,8 @@ async def refused_by_a_validator(sender, worker):
 
 @pytest.mark.parametrize("is_task", [False, True])
 @pytest.mark.parametrize("worker", ["wait", "fail"])
-async def test_the_same_parameters_keep_their_400_while_a_release_adopts_the_option(worker, is_task):
+async def test_an_input_that_is_invalid_for_its_own_types_gets_400(worker, is_task):
     assert await refused_by_a_validator({"is_task": is_task}, {"on_misfit": worker, "is_task": is_task}) == FAILS
-
-
-async def test_a_job_is_from_another_release_if_a_handler_has_taken_its_tasks_place():
-    assert await refused_by_a_validator({"on_misfit": "fail", "is_task": True}, {"on_misfit": "fail"}) == WAITS
 
 
 async def test_a_reading_that_was_given_up_does_not_count_as_ignoring_a_field():
@@ -125,22 +134,11 @@ async def test_a_reading_that_was_given_up_does_not_count_as_ignoring_a_field():
     assert await sent(release(Rebated), (shop,), Rebated(1_000, 300)) == repr((None, 1_000, 300))
 
 
-async def test_a_call_gets_its_400_at_once():
-    async with Engine([release(int)[0]]) as engine:
+@pytest.mark.parametrize(("old", "new", "value"), [(str, int, "ada"), (Rebated, Plain, Rebated(1_000, 300))])
+async def test_a_clients_call_gets_its_400_at_once(old, new, value):
+    async with Engine([release(new)[0]]) as engine:
         with pytest.raises(TerminalError, match="not valid"):
-            await engine.call(release(str)[1], "ada")
-
-
-def test_updates_and_batches_carry_no_declaration():
-    orders, mails = Workflow("orders", on_misfit="wait"), Service("mails", on_misfit="wait")
-
-    @orders.update
-    def approve(ctx: WorkflowContext, seen: list, who: str) -> None: ...
-
-    @mails.handler(batch=10, max_wait=1)
-    async def post(ctx: Context, users: list[int]) -> None: ...
-
-    assert (approve.definition.declaration, post.definition.declaration) == ("", "")
+            await engine.call(release(old)[1], value)
 
 
 async def test_a_deadline_ends_the_wait():
@@ -150,23 +148,6 @@ async def test_a_deadline_ends_the_wait():
         assert row_of(engine, handle.id).status.name == "COMPLETED"
         with pytest.raises(TerminalError, match="deadline"):
             await handle.result()
-
-
-async def test_the_call_of_a_failure_handler_has_no_declaration():
-    shop, lost = Service("shop", on_misfit="wait"), []
-
-    @shop.handler
-    async def give_up(ctx: Context, order: Rebated) -> None:
-        lost.append(ctx._core.invocation.input.declaration)
-
-    @shop.handler(on_failure=give_up)
-    async def bill(ctx: Context, order: Rebated) -> None:
-        raise TerminalError("declined")
-
-    async with Engine([shop]) as engine:
-        await engine.send(bill, Rebated(1_000, 300))
-        await engine.advance(5)
-    assert lost == [""]
 
 
 async def test_an_invocation_that_has_begun_goes_on_without_a_removed_field():
@@ -186,32 +167,6 @@ async def test_an_invocation_that_has_begun_goes_on_without_a_removed_field():
         await engine.settle()
         await engine.deploy([version(Plain)[0]], take_over=True)
         assert await handle.result() == 1_000
-
-
-class Omitting(msgspec.Struct, omit_defaults=True):
-    cents: int
-    discount: int = 0
-
-
-class Model(pydantic.BaseModel):
-    cents: int
-    discount: int = 0
-
-
-@pytest.mark.parametrize("kind", [Discounted, Omitting, Model])
-async def test_without_the_option_a_replaced_field_is_named_once_without_its_value(caplog, kind):
-    sender, worker = release(Rebated, "fail", is_task=True), release(kind, "fail", is_task=True)
-    async with Engine([worker[0]]) as engine:
-        for _ in range(3):
-            assert "discount=0" in await (await engine.send(sender[1], Rebated(1_000, 31_337))).result()
-    [warning] = [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
-    assert ("`rebate`" in warning, "`discount`" in warning, "31337" in warning) == (True, True, False)
-
-
-@pytest.mark.parametrize(("old", "new", "value"), [(Rebated, Plain, Rebated(7, 1)), (Plain, Rebated, Plain(7))])
-async def test_a_field_that_is_only_removed_or_added_causes_no_warning(caplog, old, new, value):
-    assert "cents=7" in await sent(release(old, "fail", is_task=True), release(new, "fail", is_task=True), value)
-    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize("on_misfit", ["wait", "fail"])
@@ -266,15 +221,19 @@ class TaggedWithDiscount(msgspec.Struct, tag="order"):
 
 class Open(pydantic.BaseModel, extra="allow"):
     cents: int
-    discount: int = 0
 
 
-@pytest.mark.parametrize("on_misfit", ["wait", "fail"])
 @pytest.mark.parametrize(("new", "value"), [(TaggedWithDiscount, Tagged(7)), (Open, Rebated(7, 1))])
-async def test_a_tag_or_an_extra_field_is_not_ignored(caplog, new, value, on_misfit):
-    releases = (release(kind, on_misfit, is_task=True) for kind in (type(value), new))
-    assert "cents=7" in await sent(*releases, value)
-    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+async def test_a_tag_or_an_extra_field_is_not_lost(new, value):
+    assert "cents=7" in await sent(release(type(value)), release(new), value)
+
+
+async def test_a_class_with_too_many_fields_to_list_still_loses_none():
+    fields = [(f"field_number_{number}", int, field(default=0)) for number in range(400)]
+    wide, narrow = make_dataclass("Wide", fields), make_dataclass("Wide", fields[:-1])
+    assert len(release(wide)[1].definition.declaration) < 100
+    assert await sent(release(wide), release(narrow), wide(field_number_399=1)) == WAITS
+    assert await sent(release(narrow), release(wide), narrow()) == repr(wide())
 
 
 @pytest.mark.parametrize("kind", [Service, VirtualObject, Workflow])
@@ -282,15 +241,6 @@ async def test_a_tag_or_an_extra_field_is_not_ignored(caplog, new, value, on_mis
 def test_another_value_is_refused(kind, value):
     with pytest.raises(DefinitionError, match='"fail" or "wait"'):
         kind("shop", on_misfit=value)
-
-
-async def test_a_send_whose_declaration_a_node_would_drop_is_refused():
-    shop, names = Service("shop", on_misfit="wait"), {}
-    exec(f"def bill({', '.join(f'parameter_{number}=0' for number in range(100))}): ...", names)  # noqa: S102
-    bill = shop.task(names["bill"])
-    async with Engine([shop]) as engine:
-        with pytest.raises(DefinitionError, match="too many parameters"):
-            await engine.send(bill)
 
 
 def test_members_are_found_at_any_depth():

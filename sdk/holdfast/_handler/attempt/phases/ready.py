@@ -58,8 +58,13 @@ class Ready(Loaded):
         attempt, start = self.attempt, self.start
         definition, environment, opening = attempt.definition, attempt.environment, attempt.opening
         journal, invocation = attempt.journal, attempt.invocation
-        if newer_fields := opening.newer_fields:
-            invocation.newer_fields = [field for field in newer_fields if not field.until_ms]
+        newer_fields = opening.newer_fields
+        if (lost := opening.lost_fields) or newer_fields:
+            invocation.newer_fields = [
+                each for each in (*newer_fields, *lost) if not (each.until_ms or each.is_retired)
+            ]
+            journal.allow_lacked_fields(invocation.newer_fields)
+            invocation.retired_fields = frozenset((each.type, each.name) for each in lost if each.is_retired)
         if opening.awakeables:
             journal.number_awakeables_from(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)

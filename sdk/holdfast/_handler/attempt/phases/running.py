@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from holdfast._handler.attempt.attempt import SuspensionRequest
 from holdfast._handler.attempt.core import Core
+from holdfast._handler.attempt.newer_fields import ValueMustWait
 from holdfast._handler.attempt.offers import offer_of
 from holdfast._handler.attempt.outgoing import END
 from holdfast._handler.attempt.output import issue_output
@@ -328,6 +329,8 @@ class Running(Loaded):
         elif isinstance(failure, MistakeFound):
             withdraw_new_steps(self.core)
             attempt.fail(failure.as_usage_error())
+        elif isinstance(failure, ValueMustWait):
+            attempt.fail(failure.error)
         elif not isinstance(failure, ReplayNeeded):
             attempt.fail(failure)
         elif attempt.steps is None or not attempt.steps.executing:

@@ -1,0 +1,167 @@
+"""The syntax of a declaration, which tells the reader of an input for which parameters and types it was written.
+
+A declaration consists of parts with semicolons between them::
+
+    *order        the shape of the body; if it is empty, `InputCommandMessage.shape` applies
+    7c01e2aa      a digest of the sender's types; empty if a node has described the version in use instead
+    order=record  each parameter whose `Form` is not plain JSON
+    +             `END_OF_HEAD`
+    ,force=false  each parameter whose default is a scalar
+    :Order        each class, and after it
+    .rebate=0     each of its fields, with its default if it has one
+    [Point=x,y    each class that is written as an array, with the order of its fields
+    ?             the marks `ANSWERED`, `FOR_ANY_READER` and `UNLISTED_FIELDS`
+
+Inputs are stored with this text, so its syntax must not change. Readers ignore the parts that they don't know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from functools import lru_cache
+from typing import NamedTuple
+from urllib.parse import quote, unquote
+
+from holdfast_proto.protocol_pb2 import InputCommandMessage
+from holdfast_proto.values.readings import ALL_REQUIRED, ONE_VALUE
+from holdfast_proto.values.schemas import concealed, records_of
+
+SEPARATOR = ";"
+END_OF_HEAD = ";+"
+"""The SDK of 0.10.0 compares a whole declaration with its own, which ends here. So it is shown nothing after this."""
+ANSWERED = ";?"
+"""A client waits for the result, so it is told if the version in use can't read the input."""
+FOR_ANY_READER = ";~"
+"""The input was not written for its handler, whose classes may be narrower on purpose, as those of a subscriber."""
+UNLISTED_FIELDS = ";*"
+"""The classes have too many fields to list, so every member counts as a field without a default."""
+FIELDS_CHARACTERS_MAX = 4_096
+"""The longest list of fields, which is stored with every input. It holds about 300."""
+DECLARATION_CHARACTERS_MAX = 8_192
+"""The longest declaration that a node takes from a sender, since it caches them."""
+_DEFAULT, _CLASS, _FIELD, _ARRAY = ",", ":", ".", "["
+
+
+class Form(StrEnum):
+    """How an argument is written."""
+
+    JSON = "json"
+    RAW = "raw"  # Bytes as they are.
+    BASE64 = "base64"  # Bytes as a JSON string.
+    RECORD = "record"  # A JSON object whose members are the fields of a class, so that no data can choose their names.
+
+
+class Field(NamedTuple):
+    type: str
+    name: str
+    default: str  # As in `NewerField`.
+
+
+class Declaration(NamedTuple):
+    shape: str
+    digest: str
+    forms: Mapping[str, str]
+    """By name, the `Form` of each parameter that is not plain JSON."""
+    defaults: Mapping[str, str]
+    """By name, the default of each parameter, as in `Field`."""
+    fields: frozenset[Field]
+    arrays: frozenset[tuple[str, tuple[str, ...]]]
+    """The name and the fields of each class that is written as an array."""
+    is_answered: bool
+    is_for_any_reader: bool
+    has_unlisted_fields: bool
+
+    @property
+    def only_name(self) -> str:
+        """The name of the only parameter; empty if there are none or several, or if the name is unknown."""
+        return self.shape[len(ONE_VALUE) :] if self.shape.startswith(ONE_VALUE) else ""
+
+
+class Written(NamedTuple):
+    """What a sender has said about its input. Each text is empty if it has not."""
+
+    shape: str = ""
+    declaration: str = ""
+    is_one_way: bool = False
+    start_declaration: str = ""  # For the run that the message may start.
+
+    @staticmethod
+    def of(text: str) -> Written:
+        """Return it for a one-way message whose sender has given one text: a declaration, or only a shape."""
+        shape, is_declared, _ = text.partition(SEPARATOR)
+        return Written(shape, text if is_declared else "", is_one_way=True)
+
+
+def form_parts(forms: Mapping[str, Form]) -> str:
+    return "".join(f"{SEPARATOR}{name}={form}" for name, form in forms.items() if form is not Form.JSON)
+
+
+def default_parts(defaults: Mapping[str, str]) -> str:
+    """``defaults`` has the JSON of each."""
+    return "".join(f"{SEPARATOR}{_DEFAULT}{name}={concealed(each)}" for name, each in defaults.items())
+
+
+def field_parts(schema: str) -> str:
+    """Return the parts that list the classes in a JSON schema, and their fields."""
+    parts: list[str] = []
+    for kind, fields in records_of(schema).types.items():
+        parts.append(_CLASS + quote(kind))
+        parts += (f"{_FIELD}{quote(name)}={concealed(each)}".removesuffix("=") for name, each in fields.items())
+    text = "".join(SEPARATOR + part for part in parts)
+    return text if len(text) <= FIELDS_CHARACTERS_MAX else UNLISTED_FIELDS
+
+
+def array_parts(arrays: Iterable[tuple[str, Iterable[str]]]) -> str:
+    return "".join(f"{SEPARATOR}{_ARRAY}{quote(kind)}={','.join(names)}" for kind, names in arrays)
+
+
+@lru_cache(maxsize=1_024)
+def parse_declaration(text: str, shape: str = "") -> Declaration:
+    """Any text can be parsed. ``shape`` applies if the text has none."""
+    own_shape, *parts = text.split(SEPARATOR)
+    forms: dict[str, str] = {}
+    defaults: dict[str, str] = {}
+    fields: set[Field] = set()
+    arrays: set[tuple[str, tuple[str, ...]]] = set()
+    kind = ""
+    for name, _, value in (part.partition("=") for part in parts[1:]):
+        if name.startswith(_CLASS):
+            kind = unquote(name[1:])
+        elif name.startswith(_FIELD):
+            fields.add(Field(kind, unquote(name[1:]), value))
+        elif name.startswith(_ARRAY):
+            arrays.add((unquote(name[1:]), tuple(value.split(","))))
+        elif name.startswith(_DEFAULT):
+            defaults[name[1:]] = value
+        elif value:
+            forms[name] = value
+    marks = {SEPARATOR + part for part in parts[1:]}
+    # A sender of 0.10.0 with ``on_misfit="wait"`` has a class, and lists no fields.
+    is_earlier = text.endswith(END_OF_HEAD) and Form.RECORD in forms.values()
+    return Declaration(
+        shape=own_shape.removeprefix(ALL_REQUIRED) if own_shape or "".join(parts[:1]) else shape,
+        digest="".join(parts[:1]),
+        forms=forms,
+        defaults=defaults,
+        fields=frozenset(fields),
+        arrays=frozenset(arrays),
+        is_answered=ANSWERED in marks,
+        is_for_any_reader=FOR_ANY_READER in marks,
+        has_unlisted_fields=UNLISTED_FIELDS in marks or is_earlier,
+    )
+
+
+def declaration_in(entry: InputCommandMessage) -> str:
+    return entry.declaration + entry.declaration_rest
+
+
+def declaration_fields(text: str, *, is_one_way: bool = False) -> bytes:
+    """Return the encoded fields that add a declaration to an Input command; nothing for one that is too long."""
+    return _declaration_fields(text, is_one_way) if 0 < len(text) <= DECLARATION_CHARACTERS_MAX else b""
+
+
+@lru_cache(maxsize=1_024)
+def _declaration_fields(text: str, is_one_way: bool) -> bytes:
+    head, end, rest = text.partition(END_OF_HEAD) if is_one_way else ("", "", text)
+    return InputCommandMessage(declaration=head + end, declaration_rest=rest).SerializeToString()

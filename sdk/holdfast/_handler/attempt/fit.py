@@ -1,0 +1,103 @@
+"""The one rule for inputs, updates and the items of batches: each is read by name and without loss, or it waits.
+
+Only an input that is invalid for the types it was written for is its sender's mistake, and gets 400.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from holdfast._calls.other_releases import Reading, read_by_name, read_own
+from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
+from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields, lost_member
+from holdfast._handler.attempt.received import stable_arguments
+from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.rules import FIT_RULES, READING_RULES
+from holdfast.errors import InvalidValue
+from holdfast.handler import HandlerDefinition
+from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.values.declarations import Declaration, parse_declaration
+from holdfast_proto.values.readings import ONE_VALUE
+
+OTHER_CODE = "It was written for another version, and waits for a release that accepts it"
+
+
+class Origin(msgspec.Struct, frozen=True, gc=False):
+    """What is known about how an input was written."""
+
+    sender: Declaration
+    is_foreign: bool = False
+    """Whether it was accepted for a version in which the handler takes another input."""
+    was_read: bool = False
+    """Whether an earlier attempt has acted on it."""
+    newer_fields: Sequence[ep.NewerField] = ()
+    """The fields of other versions, which a sender may have set without declaring them."""
+    retired: frozenset[tuple[str, str]] = frozenset()
+    """The type and name of each field that a release has only removed."""
+
+
+def read_arguments(
+    journal: Journal, source: str, definition: HandlerDefinition, body: bytes, origin: Origin
+) -> Arguments:
+    """Return the arguments in a body. ``source`` is as for `Readings.read`.
+
+    Raises ForeignValue if the body has to wait for other code, and InvalidValue if it is not valid.
+    """
+    parameters, own, sender = definition.resolved()[0], parse_declaration(definition.declaration), origin.sender
+    wrap = stable_arguments(journal, source, parameters)
+    if journal.readings is not None and source in journal.readings.shapes:  # An earlier SDK has chosen the shape.
+        sender = sender._replace(shape=journal.readings.shapes[source])
+    is_shapeless = not sender.shape and (sender.is_for_any_reader or not sender.digest)
+    if is_shapeless and body and own.shape and not origin.was_read and journal.rules >= READING_RULES:
+        journal.create_readings().note_shape(source, own.shape)  # A later release can then read it by name.
+    has_own_shape = is_shapeless or sender.shape in (own.shape, parameters.shape)
+    has_own_types = (
+        (sender.digest, sender.arrays) == (own.digest, own.arrays) if sender.digest else not origin.is_foreign
+    )
+    is_own = has_own_shape and has_own_types
+    if is_own and not origin.newer_fields:
+        return parameters.decode(body, wrap)
+    try:
+        if is_own:
+            reading = read_own(parameters, body, wrap)
+        elif origin.was_read and journal.rules < FIT_RULES:
+            reading = _read_as_earlier_sdk(parameters, body, sender, wrap)
+        else:
+            reading = read_by_name(parameters, body, sender, wrap)
+            _check_nothing_is_lost(sender, own, origin, body, reading)
+    except InvalidValue as error:
+        # A sender that waits for the answer, or that has not declared its types, is judged by the version in use.
+        is_judged_by_sender = sender.digest and definition.misfits_wait and not sender.is_answered
+        if not is_own and (is_judged_by_sender or origin.is_foreign):
+            raise ForeignValue(f"{error}. {OTHER_CODE}") from None
+        raise
+    check_fields(origin.newer_fields, body, reading.value)
+    return reading.arguments
+
+
+def _check_nothing_is_lost(
+    sender: Declaration, own: Declaration, origin: Origin, body: bytes, reading: Reading
+) -> None:
+    """Raises InvalidValue."""
+    if name := lost_member(sender, own, origin.retired, body, reading.value):
+        raise InvalidValue(f"this version would ignore the field `{name[:80]}`")
+    orders = dict(own.arrays)
+    for kind, written in sender.arrays:
+        for sent, read in zip(written, orders.get(kind, ()), strict=False):
+            if sent != read and (sent in orders[kind] or read in written):
+                raise InvalidValue(f"this version would read the field `{sent[:80]}` of {kind} as `{read}`")
+
+
+def _read_as_earlier_sdk(parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde | None) -> Reading:
+    """Read an input on which a journal of earlier rules has acted. Its SDK also tried it as the first argument."""
+    try:
+        return read_by_name(parameters, body, sender, wrap)
+    except InvalidValue:
+        with suppress(InvalidValue):  # The first error stands.
+            return read_own(parameters, body, wrap)
+        if (sender.only_name or not sender.shape) and len(parameters.serdes) > 1:
+            return read_by_name(parameters, body, sender._replace(shape=ONE_VALUE), wrap)
+        raise

@@ -10,7 +10,7 @@ from dataclasses import make_dataclass
 import pytest
 
 from benchmarks.harness.processes import PORTS_PER_NODE, free_ports
-from holdfast import Client, Context, Endpoint, IngressError, RetryPolicy, Service, VirtualObject
+from holdfast import Client, Context, Endpoint, Event, IngressError, RetryPolicy, Service, VirtualObject
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import call, command, labelled, listed, refusal, soon, worker
 from tests.shared_nodes import shared
@@ -164,6 +164,22 @@ async def test_a_version_needs_a_codec_while_its_latest_worker_has_one(node):
             assert await call(node, "coded/echo", '"it"') == "it"
         async with worker(node, "coded", service):
             assert await client.call(echo, "it") == "it"
+
+
+async def test_beside_a_plain_app_an_event_needs_a_codec_only_if_a_subscriber_has_one(node):
+    service, paid = Service("coded-subscriber"), Event("coded-paid", str)
+
+    @service.handler(on=paid)
+    async def ship(ctx: Context, card: str) -> None: ...
+
+    async with (
+        worker(node, "plain-app", labelled("plain-app", "it")),
+        worker(node, "coded-subscriber", service, codec=Salted()),
+        Client(node.address) as client,
+    ):
+        await client.publish(Event("unheard", str)["a"], "4111")
+        with pytest.raises(IngressError, match="has a codec"):
+            await client.publish(paid["a"], "4111")
 
 
 async def test_a_schedule_in_code_runs_and_its_encoded_input_is_compared(node):

@@ -43,7 +43,7 @@ from holdfast._values.pydantic_serde import (
     is_pydantic,
     validate_model,
 )
-from holdfast._values.subclasses import check_own_fields
+from holdfast._values.subclasses import check_own_fields, holds_subclass
 from holdfast._values.unset_fields import MARK, read_with_unset
 from holdfast.errors import InvalidValue
 from holdfast_proto.values.notes import BASE64_MARK, NOTE_ENDINGS
@@ -278,14 +278,15 @@ def write_scalar(serde: Any, value: Any) -> bytes | None:
 class _OwnClassSerde(JsonSerde[Any]):
     """Serialises a value whose type only its reader names, such as state."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_message: bool = False) -> None:
         super().__init__(Any)
+        self._is_message = is_message
         self._encode = _TYPED_ENCODER.in_order
 
     def _noted(self, value: Any, data: bytes) -> bytes:
         if MODE.get().refuses_losses:
             check_own_fields(value, _serde_if_any, lambda part: _marked(part, self._encode(part)[0]))
-        return noted(value, _marked(value, data))
+        return noted(value, _marked(value, data), has_subclass=self._is_message and holds_subclass(value))
 
 
 def _serde_if_any(kind: type) -> Serde[Any] | None:
@@ -350,6 +351,11 @@ def as_serde(type_or_serde: Any) -> Serde[Any]:
 def serde_of(value: object) -> Serde[Any]:
     """Return the serde for a value without a declared type."""
     return _OWN_CLASS if type(value) in _PLAIN or not isinstance(value, BINARY) else _BYTES
+
+
+def serde_of_message(value: object) -> Serde[Any]:
+    """Like `serde_of`, for a signal or the answer to an awakeable, whose reader checks for subclasses."""
+    return _BYTES if isinstance(value, BINARY) else _MESSAGE
 
 
 def type_name(serde: Serde[Any]) -> str:
@@ -602,7 +608,7 @@ def _schema_of(type_hint: Any) -> dict[str, Any]:
 _ENCODER, _TYPED_ENCODER = Encoder(_to_json), Encoder(_to_typed_json)
 _encode_scalar = msgspec.json.Encoder().encode
 ANY: JsonSerde[Any] = JsonSerde(Any)
-_OWN_CLASS = _OwnClassSerde()
+_OWN_CLASS, _MESSAGE = _OwnClassSerde(), _OwnClassSerde(is_message=True)
 _BYTES = BytesSerde()
 _NONE = NoneSerde()
 

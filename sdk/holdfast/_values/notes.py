@@ -49,17 +49,27 @@ class _Members(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     usual: str | _Members | None = None
     others: tuple[tuple[str, str | _Members | None], ...] = ()
     """The members whose note is not the usual one."""
+    has_subclass: bool = False
+    """Only for a whole message: it holds an object whose class adds fields to its base; see `subclasses`."""
 
 
 _Note = str | _Members | None
 _decode = msgspec.msgpack.Decoder(_Note).decode
 
 
-def noted(value: Any, data: bytes) -> bytes:
+def noted(value: Any, data: bytes, has_subclass: bool = False) -> bytes:
     """Return ``data``, the JSON of ``value``, with a note if it needs one. Raises LossyValue."""
-    if not MODE.get().uses_notes or (note := _note_of(value, set())) is None:
+    if not MODE.get().uses_notes:
         return data
-    return _with(data, note)
+    note = _note_of(value, set())
+    if has_subclass and not isinstance(note, str):
+        note = msgspec.structs.replace(note or _Members(), has_subclass=True)
+    return data if note is None else _with(data, note)
+
+
+def notes_subclass(data: bytes) -> bool:
+    """Return whether `noted` was given ``has_subclass``. Raises InvalidValue."""
+    return data.endswith(NOTE_ENDINGS) and isinstance(note := _note_in(data), _Members) and note.has_subclass
 
 
 def joined(members: dict[str, bytes]) -> bytes:

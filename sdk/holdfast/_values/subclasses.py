@@ -6,12 +6,15 @@ class. The value is read back only if a declared class has a subclass.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
+
+import msgspec
 
 from holdfast._values.changes import SCALARS, ChangeCheck, LossyValue, cached_by_class, check_for, field_names
 from holdfast._values.fields import unread_members
 from holdfast._values.json import format_type
+from holdfast._values.notes import notes_subclass
 from holdfast._values.parts import container_of
 
 
@@ -25,34 +28,65 @@ def check_own_fields(value: Any, reader_for: Callable[[type], Any], write: Calla
     """Apply `check_subclasses` to each outermost object in a value, as if its reader named its class.
 
     ``reader_for`` returns the serde for a class, or None."""
-    parts, readers = [value], dict[type, Any]()
-    for part in parts:  # The list grows.
-        kind = part.__class__
-        if (container := container_of(kind)) is not None:
-            parts += (each for each in (part.values() if container is dict else part) if each.__class__ not in SCALARS)
-            continue
-        if kind not in readers:
+    readers = dict[type, Any]()
+    for part in _outermost(value):
+        if (kind := part.__class__) not in readers:
             check = _check_of_fields(kind)
             readers[kind] = reader_for(kind) if check is not None and check.has_subclasses else None
         if readers[kind] is not None:
             check_subclasses(readers[kind], part, write(part))
 
 
+def holds_subclass(value: Any) -> bool:
+    """Return whether a reader could lose fields by naming a base class of one of the outermost objects."""
+    return any(_adds_fields(part.__class__) for part in _outermost(value))
+
+
+def check_message(reader: Any, data: bytes) -> None:
+    """Raise LossyValue if reading a signal or an answer loses a field of the subclass that a Python sender has written.
+
+    A webhook's JSON has no note, so its extra members are ignored whatever their names are."""
+    if notes_subclass(data) and hasattr(reader, "reads_models"):
+        for name, subclass in _dropped_fields(reader, data):
+            raise LossyValue(f"it would lose the field `{name}` of {format_type(subclass)}; declare that class too")
+
+
 def check_stored_subclasses(reader: Any, stored: bytes, data: bytes) -> None:
     """Raise LossyValue if ``data`` replaces ``stored`` without a subclass's field, which ``reader`` has not read."""
-    if (check := _check_of(reader)) is None or not check.has_subclasses:
-        return
-    try:
-        unread = unread_members(stored, reader.deserialize(stored))
-    except ValueError:  # The handler has seen that error, or has read another value.
-        return
-    for name in unread:
-        if (subclass := check.subclass_with(name)) is not None and f'"{name}"'.encode() not in data:
+    for name, subclass in _dropped_fields(reader, stored):
+        if f'"{name}"'.encode() not in data:
             raise LossyValue(
                 f"it has the field `{name}` of {format_type(subclass)}, which reading it as "
                 f"{format_type(reader.type_hint)} has dropped. Read it with that class, or with a union of the classes "
                 "that may occur. To discard the field, clear the state first"
             )
+
+
+def _dropped_fields(reader: Any, data: bytes) -> list[tuple[str, type]]:
+    """Return each member of ``data`` that ``reader`` ignores although a subclass has it, with that subclass."""
+    if (check := _check_of(reader)) is None or not check.has_subclasses:
+        return []
+    try:
+        unread = unread_members(data, reader.deserialize(data))
+    except ValueError:  # The handler's own reading reports that.
+        return []
+    return [(name, subclass) for name in unread if (subclass := check.subclass_with(name)) is not None]
+
+
+def _outermost(value: Any) -> Iterator[Any]:
+    """Yield the parts of a value that are neither scalars nor containers, and lie within no other such part."""
+    parts = [value]
+    for part in parts:  # The list grows.
+        if (container := container_of(part.__class__)) is None:
+            yield part
+        else:
+            parts += (each for each in (part.values() if container is dict else part) if each.__class__ not in SCALARS)
+
+
+@cached_by_class
+def _adds_fields(kind: Any) -> bool:
+    bases = (base for base in kind.__mro__[1:] if base not in msgspec.Struct.__mro__)  # Those have no real fields.
+    return any(0 < len(field_names(base)) < len(field_names(kind)) for base in bases)
 
 
 @cached_by_class

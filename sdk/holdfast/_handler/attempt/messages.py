@@ -17,9 +17,10 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.journal.earlier_values import read_under
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import SET_ASIDE_RULES
+from holdfast._handler.journal.rules import LOSSLESS_RULES, SET_ASIDE_RULES
 from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.subclasses import check_message
 from holdfast.errors import AttemptStopped, TerminalError
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
@@ -104,6 +105,8 @@ class MessageReader:
         serde = stable(self._journal, self._source, sent.signal_id or None, self._serde)
         self._value = self._error = None
         try:
+            if self._journal.rules >= LOSSLESS_RULES:
+                check_message(self._serde, sent.value.content)
             self._value = read_under(self._journal.rules, serde.deserialize, sent.value.content)
         except (ValueError, TypeError, TerminalError) as error:
             return error

@@ -254,6 +254,17 @@ async def test_message_that_would_lose_a_part_is_refused(engine):
         await outcome(engine, signals)
 
 
+async def test_signal_that_would_lose_its_subclass_is_set_aside_unless_it_is_plain_json(engine):
+    async def waits(ctx):
+        return [await ctx.signal("line", Line), await ctx.signal("line", Engraved)]
+
+    bodies.append(waits)
+    waiting = await engine.send(run["k"], len(bodies) - 1)
+    for value in (Engraved("ring", "forever"), {"sku": "tea", "text": "from a webhook"}, Engraved("cup", "always")):
+        await engine.signal(waiting.id, "line", value)
+    assert await waiting.result() == repr([Line("tea"), Engraved("cup", "always")])
+
+
 async def test_argument_that_would_be_converted_pauses_its_caller(engine):
     with pytest.raises(HandlerFailed, match="has a key of type Size"):
         await outcome(engine, lambda ctx: ctx.call(echo["k"], {Size.SMALL: 1}, AT))

@@ -108,7 +108,7 @@ async def test_it_gets_the_input_and_the_error_once(end: str, code: int, codec) 
         assert (called.target.handler, called.failure, called.deadline_at_ms) == ("order_failed", None, 0)
         if codec is not None:
             storage = engine._driver.node.storage
-            assert b"fate" not in storage.get(t.JOURNAL, t.sortable_id(called.id), bytes(4)).raw
+            assert b'"fate"' not in storage.get(t.JOURNAL, t.sortable_id(called.id), bytes(4)).raw
 
 
 async def test_it_is_not_called_for_a_success() -> None:

@@ -775,20 +775,24 @@ class ResolveAwakeableRequest(_message.Message):
     AWAKEABLE_ID_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     awakeable_id: _builtins.str
     value: _builtins.bytes
     lacks_codec: _builtins.bool
     """see InvokeRequest"""
+    declaration: _builtins.str
+    """see Value"""
     def __init__(
         self,
         *,
         awakeable_id: _builtins.str = ...,
         value: _builtins.bytes = ...,
         lacks_codec: _builtins.bool = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeable_id", b"awakeable_id", "lacks_codec", b"lacks_codec", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeable_id", b"awakeable_id", "declaration", b"declaration", "lacks_codec", b"lacks_codec", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -849,6 +853,7 @@ class SignalRequest(_message.Message):
     START_SHAPE_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
     START_DECLARATION_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     value: _builtins.bytes
     failure: _builtins.str
@@ -861,6 +866,8 @@ class SignalRequest(_message.Message):
     """see InvokeRequest"""
     start_declaration: _builtins.str
     """see InvokeRequest"""
+    declaration: _builtins.str
+    """see Value"""
     @_builtins.property
     def invocation(self) -> Global___AttachRequest: ...
     @_builtins.property
@@ -879,10 +886,11 @@ class SignalRequest(_message.Message):
         start_shape: _builtins.str = ...,
         lacks_codec: _builtins.bool = ...,
         start_declaration: _builtins.str = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "result", b"result", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "lacks_codec", b"lacks_codec", "name", b"name", "result", b"result", "start_declaration", b"start_declaration", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "declaration", b"declaration", "failure", b"failure", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation", b"invocation", "lacks_codec", b"lacks_codec", "name", b"name", "result", b"result", "start_declaration", b"start_declaration", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -5,8 +5,9 @@ Only an input that is invalid for the types it was written for is its sender's m
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
@@ -67,7 +68,8 @@ def read_arguments(
             reading = _read_as_earlier_sdk(parameters, body, sender, wrap)
         else:
             reading = read_by_name(parameters, body, sender, wrap)
-            _check_nothing_is_lost(sender, own, origin, body, reading)
+            if loss := loss_of(sender, own, origin.retired, body, reading.value):
+                raise InvalidValue(loss)
     except InvalidValue as error:
         # A sender that waits for the answer, or that has not declared its types, is judged by the version in use.
         is_judged_by_sender = sender.digest and definition.misfits_wait and not sender.is_answered
@@ -78,17 +80,18 @@ def read_arguments(
     return reading.arguments
 
 
-def _check_nothing_is_lost(
-    sender: Declaration, own: Declaration, origin: Origin, body: bytes, reading: Reading
-) -> None:
-    """Raises InvalidValue."""
-    if name := lost_member(sender, own, origin.retired, body, reading.value):
-        raise InvalidValue(f"this version would ignore the field `{name[:80]}`")
+def loss_of(
+    sender: Declaration, own: Declaration, retired: Container[tuple[str, str]], content: bytes, value: Any
+) -> str | None:
+    """Describe what ``value`` has lost of the ``content`` that it was read from. See `lost_member` for the others."""
+    if name := lost_member(sender, own, retired, content, value):
+        return f"this version would ignore the field `{name[:80]}`"
     orders = dict(own.arrays)
     for kind, written in sender.arrays:
         for sent, read in zip(written, orders.get(kind, ()), strict=False):
             if sent != read and (sent in orders[kind] or read in written):
-                raise InvalidValue(f"this version would read the field `{sent[:80]}` of {kind} as `{read}`")
+                return f"this version would read the field `{sent[:80]}` of {kind} as `{read}`"
+    return None
 
 
 def _read_as_earlier_sdk(parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde | None) -> Reading:

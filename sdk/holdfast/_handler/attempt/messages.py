@@ -3,6 +3,9 @@
 A value of the wrong type is its sender's mistake, so it is *set aside*: a command records that, the node lists the
 message, and the wait goes on. A replay takes the decision from the journal. Otherwise a release that changes the type
 would read a message that the run has passed over. One that it can't read, and that the run has used, is a mismatch.
+
+A value from another release of the reader's own class is no mistake. If it does not fit, or would lose a field, the
+run waits for code that fits, as it does for an input.
 """
 
 from __future__ import annotations
@@ -11,21 +14,26 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from holdfast._calls.declaration import declaration_of_class
 from holdfast._calls.expected_types import expected_of
 from holdfast._calls.wire import utf8_safe
+from holdfast._handler.attempt.fit import OTHER_CODE, loss_of
 from holdfast._handler.attempt.invocation import Invocation
+from holdfast._handler.attempt.newer_fields import ForeignValue, ValueMustWait
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.journal.earlier_values import read_under
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import LOSSLESS_RULES, SET_ASIDE_RULES
+from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, SET_ASIDE_RULES
 from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.changes import type_parts
 from holdfast._values.subclasses import check_message
 from holdfast.errors import AttemptStopped, TerminalError
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.mistyped_messages import PROBLEM_CHARACTERS_MAX
 from holdfast_proto.journal.framing import MessageType
+from holdfast_proto.values.declarations import Declaration, parse_declaration
 
 logger = SdkLogger()
 AWAKEABLE = "awakeable"
@@ -71,17 +79,15 @@ class MessageReader:
         if sent.HasField("failure"):
             return True
         misfit = self._read(sent)
+        if sent.value.declaration and self._must_wait(sent, position, misfit):
+            return False
         if self._journal.rules < SET_ASIDE_RULES:
             if misfit is not None:
                 self._error = self._as_error(misfit, sent, position)
             return True
         if misfit is None and not self._journal.commands_left:
             return True
-        command = pb.SetAsideCommandMessage(name=self._event or sent.signal_name, position=position)
-        if sent.HasField("completion_id"):
-            command.wait = sent.completion_id
-        elif sent.HasField("signal_id"):
-            command.signal_id = sent.signal_id
+        command = self._command_for(sent, position)
         # If the attempt must stop, the journal keeps the reason. The caller may be delivering, and can't raise it.
         with suppress(AttemptStopped), _issuing(self._journal):
             if misfit is None and not _is_next(command, self._journal):
@@ -114,6 +120,33 @@ class MessageReader:
             self._error = error
         return None
 
+    def _must_wait(self, sent: pb.Notification, position: int, misfit: Exception | None) -> bool:
+        """End the attempt if another release of the reader's class has sent a value that this one can't take."""
+        journal, sender = self._journal, parse_declaration(sent.value.declaration)
+        own = _other_release(self._serde, sender)
+        if own is None or self._error is not None:
+            return False
+        if journal.commands_left and (journal.rules < FIT_RULES or self._was_set_aside(sent, position)):
+            return False  # An earlier attempt has decided.
+        problem = None if misfit is None else f"it does not fit {type_name(self._serde)}: {misfit}"
+        problem = problem or loss_of(sender, own, self._invocation.retired_fields, sent.value.content, self._value)
+        if problem and journal.failure is None:
+            journal.stop_with(ValueMustWait(ForeignValue(f"{self._what}: {problem}. {OTHER_CODE}")))
+        return bool(problem)
+
+    def _was_set_aside(self, sent: pb.Notification, position: int) -> bool:
+        with suppress(AttemptStopped), _issuing(self._journal):  # As in `accepts`.
+            return _is_next(self._command_for(sent, position), self._journal)
+        return False
+
+    def _command_for(self, sent: pb.Notification, position: int) -> pb.SetAsideCommandMessage:
+        command = pb.SetAsideCommandMessage(name=self._event or sent.signal_name, position=position)
+        if sent.HasField("completion_id"):
+            command.wait = sent.completion_id
+        elif sent.HasField("signal_id"):
+            command.signal_id = sent.signal_id
+        return command
+
     def _set_aside(self, command: pb.SetAsideCommandMessage, misfit: Exception | None) -> None:
         problem = f"it does not fit the type that the handler asks for, {type_name(self._serde)}"
         detail = f": {misfit}" if self._invocation.payloads is None else ""  # It may quote what a codec hides.
@@ -137,6 +170,19 @@ class MessageReader:
             message = pb.MistypedMessage(signal_name=sent.signal_name, position=position)
         self._invocation.error_origins.note_mistyped(error, message)
         return error
+
+
+def declared(content: bytes, value: Any) -> pb.Value:
+    """Return the encoded ``value`` of a signal or an answer, with the declaration of its class."""
+    return pb.Value(content=content, declaration=declaration_of_class(type(value)))
+
+
+def _other_release(serde: Serde[Any], sender: Declaration) -> Declaration | None:
+    """Return the declaration of the reader's class that has the name of the sender's, if it has other types."""
+    kinds = (each for each in type_parts(getattr(serde, "type_hint", Any), set()) if isinstance(each, type))
+    namesakes = [own for own in map(parse_declaration, map(declaration_of_class, kinds)) if own.shape == sender.shape]
+    is_own = any((own.digest, own.arrays) == (sender.digest, sender.arrays) for own in namesakes)
+    return None if is_own else next(iter(namesakes), None)
 
 
 def _is_next(command: pb.SetAsideCommandMessage, journal: Journal) -> bool:

@@ -83,6 +83,10 @@ def same(
     for field in ignored:
         before.ClearField(field)
         now.ClearField(field)
+    for holder, _ in map(_value_field, (before, now)):
+        if isinstance(holder, pb.Value) and holder.declaration:
+            lacked += tuple(parse_declaration(holder.declaration).fields)
+            holder.ClearField("declaration")
     if calls := [each for each in (before, now) if isinstance(each, _WITH_HEADERS)]:
         drop_varying_headers(*calls)
         _equate_starts(*calls)

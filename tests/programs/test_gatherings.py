@@ -97,7 +97,8 @@ class App:
             self._handlers["jobs", name, True] = jobs.handler(name=name, per="{headers.key}", **options)(function)
             self._handlers["objects", name, True] = objects.handler(name=name, **options)(function)
         for other in (Service("jobs"), VirtualObject("objects")):
-            self._handlers[other.name, "batched", False] = other.handler(name="batched")(untyped)
+            self._handlers[other.name, "batched", False] = stub = other.handler(name="batched")(untyped)
+            stub.definition.declaration = ""  # Otherwise it would count as another release, whose misfits wait.
 
     def send(self, sender: Any, call: Call, number: int) -> Any:
         """An idempotency key decides the call's partition, so that it has to travel to its gathering."""

@@ -23,7 +23,7 @@ from tests.waiting import eventually
 SECONDS_MAX = 120
 REFUSED = "refused"
 """The outcome of a send that has raised, or whose row the outbox keeps."""
-_MISFIT = re.compile("is not valid: |a value has the field `")
+_MISFIT = re.compile("is not valid: |does not fit: |a value has the field `")
 PROGRAM = """
 import os, sqlite3, sys
 from concurrent.futures import ThreadPoolExecutor

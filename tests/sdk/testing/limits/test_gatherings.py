@@ -121,7 +121,13 @@ def untyped(handler: Any) -> Any:
 
     async def anything(ctx: Context, value: Any) -> Any: ...
 
-    return Service(handler.service).handler(name=handler.name)(anything)
+    return undeclared(Service(handler.service).handler(name=handler.name)(anything))
+
+
+def undeclared(stub: Any) -> Any:
+    """A stub that declares its types would count as another release, and its misfits would wait."""
+    stub.definition.declaration = ""
+    return stub
 
 
 # ------------------------------------------------------------ debounce
@@ -413,7 +419,7 @@ async def test_an_input_that_looks_like_a_batch_is_none() -> None:
 
     @service.handler
     async def forge(ctx: Context) -> None:
-        await ctx.call(Service("bytes").handler(name="count")(echo.definition.function), body)
+        await ctx.call(undeclared(Service("bytes").handler(name="count")(echo.definition.function)), body)
 
     async with Engine([service]) as engine:
         assert await outcomes([await engine.send(echo, body), await engine.send(forge)]) == [body, "error 400"]
@@ -474,7 +480,7 @@ async def test_ending_a_run_fails_its_calls_and_no_later_one(ending: type) -> No
 
 async def test_the_batches_of_an_object_run_in_order_also_around_a_wrong_item() -> None:
     async with Engine(SERVICES) as engine:
-        loose = VirtualObject("pages").handler(name="append")(untyped(append).definition.function)
+        loose = undeclared(VirtualObject("pages").handler(name="append")(untyped(append).definition.function))
         for word in ("a", 1, "b", "c", "d"):
             await engine.send(loose["home"], word)
         await engine.call(append["other"], "z")

@@ -36,6 +36,8 @@ FOR_ANY_READER = ";~"
 """The input was not written for its handler, whose classes may be narrower on purpose, as those of a subscriber."""
 UNLISTED_FIELDS = ";*"
 """The classes have too many fields to list, so every member counts as a field without a default."""
+CLASSES_KEYWORD = "x-classes"
+"""In the schema of a wait for a signal or an answer: the digest of each class that it reads, by the class's name."""
 FIELDS_CHARACTERS_MAX = 4_096
 """The longest list of fields, which is stored with every input. It holds about 300."""
 DECLARATION_CHARACTERS_MAX = 8_192

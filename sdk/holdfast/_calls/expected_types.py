@@ -8,11 +8,13 @@ from __future__ import annotations
 import json
 from typing import Any, cast
 
+from holdfast._calls.declaration import classes_read_by
 from holdfast._calls.enforced import enforced_by
 from holdfast._values.changes import cached_by_class
 from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde
 from holdfast.serde import JsonSerde, has_exact_names, schema_text
 from holdfast_proto.endpoint_pb2 import Payload
+from holdfast_proto.values.declarations import CLASSES_KEYWORD
 
 _SCALARS = ["boolean", "integer", "number", "string"]
 
@@ -26,10 +28,17 @@ def expected_of(serde: Any) -> tuple[str, int] | None:
     if not schema or "contentEncoding" in schema:  # Bytes may be sent as they are.
         return None
     if serde.__class__ is JsonSerde and not serde.reads_models:
-        return schema, enforces
+        return _with_classes(json.loads(schema), serde), enforces
     if enforces == Payload.TYPES or not has_exact_names(serde):
         return None
-    return json.dumps(json.loads(schema, object_hook=_allow_conversions), separators=(",", ":")), Payload.TYPES
+    return _with_classes(json.loads(schema, object_hook=_allow_conversions), serde), Payload.TYPES
+
+
+def _with_classes(schema: dict[str, Any], serde: Any) -> str:
+    """Let the node recognise a value from another release of one of the classes, which waits instead."""
+    if classes := {each.shape: each.digest for each in classes_read_by(serde)}:
+        schema[CLASSES_KEYWORD] = classes
+    return json.dumps(schema, separators=(",", ":"))
 
 
 def _allow_conversions(part: dict[str, Any]) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from holdfast_partition_processor.model.invocation import Expected, Invocation, 
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workers import version_at
 from holdfast_proto.values.constraints import misfit_of_input
+from holdfast_proto.values.declarations import CLASSES_KEYWORD, parse_declaration
 
 CHECKED_BYTES_MAX = 256 * 1024
 """Limits the time that one message takes from the event loop."""
@@ -43,7 +44,7 @@ def refusal_of_value(
     expected = next((each for each in _expected(processor, row, is_named) if each.key == key), None)
     if expected is None or not signal.HasField("value"):
         return None
-    if (problem := _misfit(expected, signal.value.content)) is None:
+    if (problem := _misfit(expected, signal.value.content)) is None or _is_other_release(expected, signal.value):
         return None
     earlier = sent_key(command.sent_id) if is_named else key
     if processor.storage.get(t.COMPLETED_COMMANDS, t.sortable_id(row.id), earlier) is not None:
@@ -73,6 +74,15 @@ def _misfit(expected: Expected, value: bytes) -> str | None:
     except (ValueError, RecursionError):
         return "it is not JSON"
     return misfit_of_input(expected.json_schema, expected.enforces, value)
+
+
+def _is_other_release(expected: Expected, value: pb.Value) -> bool:
+    """Return whether the value's class has the name of one that the handler reads, and other types."""
+    sender = parse_declaration(value.declaration)
+    try:
+        return bool(json.loads(expected.json_schema)[CLASSES_KEYWORD][sender.shape] != sender.digest)
+    except (ValueError, LookupError, TypeError, RecursionError):  # It reads no such class.
+        return False
 
 
 def _has_current_code(catalog: Catalog, row: Invocation, *, trusts_address: bool) -> bool:

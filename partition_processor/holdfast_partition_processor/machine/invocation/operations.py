@@ -16,6 +16,8 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import left_threads, sharing, thread_ends
 from holdfast_partition_processor.machine.invocation import failed_steps, lifecycle, workflow_updates
@@ -190,4 +192,6 @@ def apply_move(context: ApplyContext, command: c.MoveInvocation) -> None:
         _resume(context, update, command.deployment)  # It has only waited for this move, and may block an object.
     else:
         update.deployment = command.deployment
+        if row.waiting is not None and row.waiting.expected:  # The new code may wait with other types.
+            update.row = replace(update.row, waiting=replace(row.waiting, expected=()))
         update.save(context, row.status)

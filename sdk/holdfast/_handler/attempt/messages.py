@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from holdfast._calls.declaration import declaration_of_class
+from holdfast._calls.declaration import classes_read_by, declaration_of_class
 from holdfast._calls.expected_types import expected_of
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.fit import OTHER_CODE, loss_of
@@ -26,7 +26,6 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, SET_ASIDE_RULES
 from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.changes import type_parts
 from holdfast._values.subclasses import check_message
 from holdfast.errors import AttemptStopped, TerminalError
 from holdfast.serde import Serde, type_name
@@ -179,8 +178,7 @@ def declared(content: bytes, value: Any) -> pb.Value:
 
 def _other_release(serde: Serde[Any], sender: Declaration) -> Declaration | None:
     """Return the declaration of the reader's class that has the name of the sender's, if it has other types."""
-    kinds = (each for each in type_parts(getattr(serde, "type_hint", Any), set()) if isinstance(each, type))
-    namesakes = [own for own in map(parse_declaration, map(declaration_of_class, kinds)) if own.shape == sender.shape]
+    namesakes = [own for own in classes_read_by(serde) if own.shape == sender.shape]
     is_own = any((own.digest, own.arrays) == (sender.digest, sender.arrays) for own in namesakes)
     return None if is_own else next(iter(namesakes), None)
 

@@ -4,14 +4,14 @@ from dataclasses import make_dataclass
 
 import pytest
 
-from holdfast import Context, Service
+from holdfast import Context, IngressError, Service
 from holdfast.testing import Engine
 from tests.sdk.testing.signals.test_mistyped import Shop, handlers
 from tests.sdk.testing.versions.test_ways_of_sending import CHANGES
 
 
 async def send(engine, shop, relay, how, sender, value):
-    """Send a value before the handler waits for it, so that the node does not refuse it."""
+    """Send a value before the handler waits for it."""
     run = await engine.send_by_name("shop", "wait", {"how": how, "delay": 60})
     await engine.settle()
     target = run.id if how == "signal" else shop.ids[-1]
@@ -48,3 +48,15 @@ async def test_a_value_of_another_class_is_set_aside():
     async with Engine([shop.service]) as engine:
         run = await send(engine, shop, None, "signal", "client", value)
         assert (await engine.status(run.id)).last_failure is None
+
+
+async def test_a_waiting_run_refuses_a_mistake_in_its_own_class_but_not_another_release_of_it():
+    change = CHANGES["enum member"]
+    shop = Shop(change.reader)
+    async with Engine([shop.service]) as engine:
+        run = await shop.start(engine, "signal")
+        with pytest.raises(IngressError, match="does not fit"):
+            await engine.signal(run.id, "decision", change.reader("bike"))
+        await engine.signal(run.id, "decision", change.value)
+        await engine.deploy([Shop(type(change.value)).service], take_over=True)
+        assert await run.result() == repr(change.value)

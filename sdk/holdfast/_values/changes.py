@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import fields as dataclass_fields
 from dataclasses import is_dataclass
 from functools import lru_cache
-from types import NoneType
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from types import NoneType, UnionType
+from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -41,16 +41,22 @@ def cached_by_class(function: Callable[[Any], T]) -> Callable[[Any], T]:
 class ChangeCheck:
     """The check for the values of one type."""
 
-    __slots__ = ("_classes", "_runs_code")
+    __slots__ = ("_classes", "_rivals", "_runs_code")
 
-    def __init__(self, classes: list[type], runs_code: bool) -> None:
+    def __init__(self, classes: list[type], runs_code: bool, rivals: frozenset[type]) -> None:
+        """``rivals`` are the classes that share a union with another one."""
         self._classes = classes
+        self._rivals = rivals
         self._runs_code = runs_code
 
     @property
     def has_subclasses(self) -> bool:
         """Any import may change this."""
         return any(map(type.__subclasses__, self._classes))
+
+    @property
+    def may_read_other_class(self) -> bool:
+        return bool(self._rivals) or self.has_subclasses
 
     def subclass_with(self, field: str) -> type | None:
         """Return a subclass that adds this field to one of the type's classes, if there is one."""
@@ -62,13 +68,13 @@ class ChangeCheck:
         return None
 
     def check_subclasses(self, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
-        """Raise LossyValue if reading ``data`` loses the fields of a subclass in ``value``."""
+        """Raise LossyValue if reading ``data`` loses the fields of a subclass in ``value``, or confuses two classes."""
         try:
             restored = read(data)
         except Exception:  # noqa: BLE001 - whoever reads the value reports that it does not fit its type
             return
         with in_mode(Mode.keeping_subclasses):
-            for change in _changes(value, restored, "$", compares_values=False):
+            for change in _changes(value, restored, "$", compares_values=False, rivals=self._rivals):
                 raise LossyValue(change)
 
     def check(self, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
@@ -88,7 +94,16 @@ def check_for(type_hint: Any) -> ChangeCheck | None:
     parts = list(type_parts(type_hint, set()))
     classes = [part for part in parts if isinstance(part, type) and field_names(part)]
     runs_code = any(map(runs_own_code, parts))
-    return ChangeCheck(classes, runs_code) if classes or runs_code else None
+    return ChangeCheck(classes, runs_code, frozenset(_rivals(type_hint, classes))) if classes or runs_code else None
+
+
+def _rivals(type_hint: Any, classes: list[type]) -> Iterator[type]:
+    pending = [type_hint, *(hint for kind in classes for hint in member_hints(kind))]
+    for hint in pending:  # The list grows.
+        pending += (arguments := get_args(hint))
+        if get_origin(hint) in (Union, UnionType):
+            members = [each for each in arguments if isinstance(each, type) and field_names(each)]
+            yield from members if len(members) > 1 else ()
 
 
 @cached_by_class
@@ -153,7 +168,7 @@ def uncompared_fields(kind: Any) -> frozenset[str]:
     )
 
 
-def _changes(sent: Any, read: Any, place: str, compares_values: bool) -> Iterator[str]:
+def _changes(sent: Any, read: Any, place: str, compares_values: bool, rivals: Container[type] = ()) -> Iterator[str]:
     """Describe the parts that differ. Another container, or another type with the same JSON, is no difference.
 
     Equal scalars are passed over without a call. Comparing whole values first would be faster still, but a class's own
@@ -168,15 +183,20 @@ def _changes(sent: Any, read: Any, place: str, compares_values: bool) -> Iterato
             if one is None and name in uncompared_fields(read_kind):
                 continue
             if type(one) not in SCALARS or type(other) not in SCALARS or one != other:
-                yield from _changes(one, other, f"{place}.{name}", compares_values)
+                yield from _changes(one, other, f"{place}.{name}", compares_values, rivals)
+    elif kind in rivals and read_kind in rivals:
+        yield (
+            f"`{place}` is a {format_type(kind)}, and would be read as a {format_type(read_kind)}. Give each class of "
+            "the union a discriminator field, such as `kind: Literal[...]`"
+        )
     elif isinstance(sent, _SEQUENCES) and isinstance(read, _SEQUENCES) and _has_same_length(sent, read):
         for number, (one, other) in enumerate(zip(cast("list[Any]", sent), cast("list[Any]", read), strict=True)):
             if type(one) not in SCALARS or type(other) not in SCALARS or one != other:
-                yield from _changes(one, other, f"{place}[{number}]", compares_values)
+                yield from _changes(one, other, f"{place}[{number}]", compares_values, rivals)
     elif isinstance(sent, Mapping) and isinstance(read, Mapping):
         for name in cast("Iterable[Any]", sent):
             if name in read:
-                yield from _changes(sent[name], read[name], f"{place}.{name}", compares_values)
+                yield from _changes(sent[name], read[name], f"{place}.{name}", compares_values, rivals)
     elif compares_values and _is_comparable(kind, read_kind) and _differs(sent, read):
         yield (
             f"reading `{place}` runs a validator or a post-init method again, which changes it. Let that code leave a "

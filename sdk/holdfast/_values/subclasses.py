@@ -1,7 +1,8 @@
-"""Refuses a value without a declared type, such as state, if a subclass in it would be read as its base class.
+"""Refuses a value without a declared type, such as state, if an object in it would be read as another class.
 
-Reading it as the subclass instead would pass fields such as a password's hash to code that has asked for a narrower
-class. The value is read back only if a declared class has a subclass.
+That is its base class, or another member of a union. Reading it as the subclass instead would pass fields such as a
+password's hash to code that has asked for a narrower class. The value is read back only if a declared class has a
+subclass, or shares a union with another.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from holdfast._values.parts import container_of
 
 def check_subclasses(reader: Any, value: Any, data: bytes) -> None:
     """Raise LossyValue if the serde ``reader`` would lose the fields of a subclass when it reads ``data``."""
-    if (check := _check_of(reader)) is not None and check.has_subclasses:
+    if (check := _check_of(reader)) is not None and check.may_read_other_class:
         check.check_subclasses(value, data, reader.deserialize)
 
 
@@ -32,7 +33,7 @@ def check_own_fields(value: Any, reader_for: Callable[[type], Any], write: Calla
     for part in _outermost(value):
         if (kind := part.__class__) not in readers:
             check = _check_of_fields(kind)
-            readers[kind] = reader_for(kind) if check is not None and check.has_subclasses else None
+            readers[kind] = reader_for(kind) if check is not None and check.may_read_other_class else None
         if readers[kind] is not None:
             check_subclasses(readers[kind], part, write(part))
 

@@ -34,6 +34,21 @@ class Cart:
     lines: list[Line]
 
 
+@dataclass
+class Charge:
+    cents: int
+
+
+@dataclass
+class Refund:
+    cents: int
+
+
+@dataclass
+class Ledger:
+    lines: list[Charge | Refund]
+
+
 class Pet(BaseModel):
     name: str
 
@@ -192,6 +207,15 @@ async def test_step_without_a_precise_type_returns_its_value(engine, function, v
     assert not caplog.records
 
 
+async def test_state_with_a_union_is_stored_if_each_class_comes_back(engine):
+    async def write(ctx):
+        await ctx.get("value", Charge | Line)
+        ctx.set("value", Line("tea"))
+        return await ctx.get("value", Charge | Line)
+
+    assert await outcome(engine, write) == repr(Line("tea"))
+
+
 async def test_step_that_declares_any_gets_plain_json(engine):
     assert await outcome(engine, lambda ctx: ctx.run(converting, [date(2027, 1, 2)])) == "['2027-01-02']"
 
@@ -202,6 +226,8 @@ async def test_step_that_declares_any_gets_plain_json(engine):
         (None, Cart([Engraved("ring", "forever")])),
         (None, {"homes": [Home(pet=Cat(name="Tom", lives=9))]}),
         (None, {"7": 100, 7: 1}),
+        (None, Ledger([Charge(5), Refund(5)])),
+        (list[Charge | Refund], [Refund(5)]),
         (Line, Engraved("ring", "forever")),
         (list[Line], [Line("tea"), Engraved("ring", "forever")]),
         (dict, {Size.SMALL: 1}),

@@ -19,7 +19,9 @@ async def scan(on_page):
         if table is not t.INVOCATIONS or len(start) == PAGES:
             return []
         on_page()
-        return [(start, SimpleNamespace(created_ms=1, id=b"", has_started=False, status=Status.COMPLETED))] * limit
+        return [
+            (start, SimpleNamespace(created_ms=1, id=b"", has_started=False, status=Status.COMPLETED, extras=None))
+        ] * limit
 
     trackers = [stalled.StalledInvocations(SimpleNamespace(scan=pages)) for _ in range(PARTITIONS)]
     for tracker in trackers:

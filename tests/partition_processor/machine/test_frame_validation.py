@@ -60,6 +60,7 @@ GOOD = {
     "publish-event": ["publish-event", "paid", "o-1", "v", "1"],
     "await-event": ["await-event", "paid", "o-1", "1"],
     "withdraw-wait": ["withdraw-wait", "paid", "o-1", "1"],
+    "set-aside": ["set-aside", "coupon"],
     "attributes": ["attributes", "customer=c-7"],
     "use-scratch": ["use-scratch", INVOCATION_ID],
     "start": ["start", "1", "7"],

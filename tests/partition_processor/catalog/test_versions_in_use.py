@@ -18,12 +18,13 @@ from holdfast_partition_processor.catalog.registration import (
     number_revisions_of_return,
 )
 from holdfast_partition_processor.catalog.worker_versions import WorkerOffer, _service_differences, plan_version
-from holdfast_partition_processor.invoker.attempt.attempt_opening import handler_of
+from holdfast_partition_processor.invoker.attempt.attempt_opening import _is_foreign, handler_of
 from holdfast_partition_processor.machine.deployments import schedules_of
 from holdfast_partition_processor.model import command as c
 from holdfast_proto.features.events import SUBSCRIPTIONS
 from holdfast_proto.features.mcp_tools import PARAMETER_METADATA
-from holdfast_proto.journal.framing import PROTOCOL_VERSION
+from holdfast_proto.journal.framing import PROTOCOL_VERSION, MessageType, encode_frame
+from holdfast_proto.protocol_pb2 import InputCommandMessage
 
 EXCLUSIVE, ROLLBACK = c.HandlerType.EXCLUSIVE, c.OperatorChoice.ROLLBACK
 
@@ -342,3 +343,17 @@ def test_whether_a_lost_field_is_retired_is_decided_by_the_release_that_loses_it
     assert (lost.name, lost.retired_ms) == ("rebate", 10 * DAY_MS * is_retired)
     assert len(lost_by(release(rows, 3, 200 * DAY_MS, *fields)[-1])) == (not is_retired)
     assert not lost_by(release(rows, 3, 20 * DAY_MS, *fields, "rebate")[-1])
+
+
+@pytest.mark.parametrize(
+    ("declaration", "varying", "is_foreign"),
+    [("*order;7c01e2aa;+", (), False), ("*order;7c01e2aa;+", {("shop", "buy")}, True), ("", (), True)],
+)
+def test_the_previous_sdk_judges_an_older_job_by_its_declaration_if_no_version_takes_another_input(
+    declaration, varying, is_foreign
+):
+    """Otherwise an invalid job that 0.10.0 has stored would wait for ever after a release."""
+    deployment = replace(version(2, service()), sdk="holdfast-python/0.10.0", created_at_ms=2)
+    row = SimpleNamespace(target=target(), by=None, created_ms=1, execute_at_ms=0)
+    journal = encode_frame(MessageType.INPUT, InputCommandMessage(declaration=declaration).SerializeToString())
+    assert _is_foreign(row, journal, deployment, SimpleNamespace(varying_inputs=varying)) is is_foreign

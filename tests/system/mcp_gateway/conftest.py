@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from holdfast import Client, Credentials
+from holdfast.codec import PLAINTEXT, Codec
 from holdfast_cluster.core.security.tokens import digest, make_token
 from tests.cluster.real_node import RealNode, start_node
 from tests.shared_nodes import shared
@@ -38,8 +39,8 @@ class Deployment:
     def raw(self, name: str = "ada") -> RawClient:
         return RawClient(self.gateway.url, self.tokens[name])
 
-    def client(self) -> Client:
-        return Client(self.node.address, credentials=Credentials(token=self.tokens["root"]))
+    def client(self, codec: Codec | None = PLAINTEXT) -> Client:
+        return Client(self.node.address, credentials=Credentials(token=self.tokens["root"]), codec=codec)
 
 
 @pytest.fixture(scope="module")

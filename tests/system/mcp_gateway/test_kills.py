@@ -9,6 +9,7 @@ from mcp import Client
 from mcp_types import ElicitResult
 
 import holdfast
+from holdfast.codec import PLAINTEXT
 from tests.system.harness.site import Site
 from tests.system.mcp_gateway.gateways import APP, HttpGateway, RawClient, invocation_of, tagged
 from tests.waiting import SECONDS_MAX
@@ -30,7 +31,7 @@ async def test_tasks_survive_the_loss_of_gateway_app_and_node(running: Site, tmp
             answered = await raw.start("shop-deliver", tag="answered")
             (question_id,) = (await raw.reached(answered, "input_required"))["inputRequests"]
             expiring = await raw.start("shop-deliver", tag="expiring", seconds=2)
-            async with holdfast.Client(f"127.0.0.1:{running.port + 1}") as cluster:
+            async with holdfast.Client(f"127.0.0.1:{running.port + 1}", codec=PLAINTEXT) as cluster:
                 await tagged(cluster, "expiring")
 
             for process in (gateway.process, app, running.node):
@@ -51,7 +52,7 @@ async def test_tasks_survive_the_loss_of_gateway_app_and_node(running: Site, tmp
             app.start()
             assert (await task.result()).structured_content == {"result": "refunded"}
         assert ledger.read_text().split() == ["checked", "paid"]
-        async with holdfast.Client(f"127.0.0.1:{running.port + 1}") as cluster:
+        async with holdfast.Client(f"127.0.0.1:{running.port + 1}", codec=PLAINTEXT) as cluster:
             await cluster.signal(invocation_of(answered), "end", "done")
         assert "speed='slow'" in (await raw.reached(answered, "completed"))["result"]["content"][0]["text"]
 
@@ -79,7 +80,7 @@ async def test_a_blocking_call_survives_a_restart_of_the_node_and_runs_once(runn
         # A gateway that is stopped leaves the invocations of its open calls running.
         waiting = RawClient(gateway.url, has_tasks=False).post("tools/call", name="shop-wait", arguments={"input": "t"})
         call = asyncio.create_task(waiting)
-        async with holdfast.Client(f"127.0.0.1:{running.port + 1}") as cluster:
+        async with holdfast.Client(f"127.0.0.1:{running.port + 1}", codec=PLAINTEXT) as cluster:
             invocation_id = await tagged(cluster, "t")
             async with Client(gateway.url, mode="legacy"):  # Its event stream must not hold up the gateway.
                 await asyncio.to_thread(gateway.process.stop)

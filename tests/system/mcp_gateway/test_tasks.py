@@ -204,7 +204,7 @@ async def test_a_second_gateway_with_tls_and_a_codec(deployed, tmp_path):
         (question_id,) = (await ada.reached(task_id, "input_required"))["inputRequests"]
         await ada.result("tasks/update", taskId=task_id, inputResponses=accept(question_id, answer=True))
         assert (await ada.reached(task_id, "completed"))["result"]["content"][0]["text"] == "refunded"
-        async with deployed.client() as cluster:
+        async with deployed.client(codec=None) as cluster:
             stored = cluster.invocation(invocation_of(task_id), bytes)
             assert all(
                 value.startswith(MARK) for value in [await stored.result(), *[i async for i in stored.stream(bytes)]]
@@ -250,4 +250,5 @@ async def test_stdout_carries_only_the_protocol_and_the_end_of_stdin_cancels_not
             await process.wait()
     async with deployed.client() as cluster:
         await cluster.signal(invocation_id, "end", "continued")
+    async with deployed.client(codec=None) as cluster:
         assert decode(codec, await cluster.attach(invocation_id, bytes)) == b'"continued"'

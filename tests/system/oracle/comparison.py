@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
+from holdfast_proto.journal.framing import SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.journal.journal_commands import CANCELLED_CALLS_WAIT
 from tests.system.harness.releases import PREVIOUS, environment_of
 from tests.system.oracle.recording import Recording, Row, record
@@ -86,7 +87,7 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     journal = stable.pop("sys_journal")
     assert [entry.pop("index") for entry in journal] == list(range(len(journal))), tables
     title = f"{stable['sys_invocation'][0]['target']} {journal[0]['entry_json']}"
-    unread = _pop_clock_notifications(journal)
+    unread = _pop_later_answers(journal, tables["sys_journal"]) + _pop_clock_notifications(journal)
     has_failed = stable["sys_invocation"][0].get("completion_result") == "failure"
     if (BEGINS_A_CALL.search(title) and has_failed) or IS_CANCELLED.search(title):
         unread += _pop_call_results(journal)
@@ -103,6 +104,21 @@ def _invocation_document(tables: dict[str, list[Row]]) -> str:
     for table, rows in stable.items():
         lines += sorted(f"{table}.{name} {value}" for row in rows for name, value in _without_positions(row).items())
     return "\n".join([title, *lines])
+
+
+def _pop_later_answers(journal: list[Row], rows: list[Row]) -> int:
+    """Remove all answers to an awakeable but the first, and return their number. The previous release kept none."""
+    answered, later = set(), []
+    for position, row in enumerate(rows):
+        found = (
+            re.search(r"Index\W+(\d+)", str(row["entry_json"])) if row["entry_type"] == "Notification: Signal" else None
+        )
+        if found and int(found[1]) >= SIGNAL_FIRST_AWAKEABLE:
+            later += [position] * (found[1] in answered)
+            answered.add(found[1])
+    for position in reversed(later):
+        del journal[position]
+    return len(later)
 
 
 def _pop_clock_notifications(journal: list[Row]) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import is_dataclass
-from enum import IntEnum
+from enum import Enum, IntEnum
 from typing import Any, NamedTuple, TypeVar, cast, get_args, get_origin
 
 import msgspec
@@ -165,19 +165,29 @@ def _is_plain(kept: Kept, value: Any) -> bool:
     return kept <= Kept.KEYS and all(TEXT.issuperset(map(type, part)) for part in dicts)
 
 
+def _converted_keys(sent: Mapping[Any, Any], read: Mapping[Any, Any]) -> list[Any]:
+    """A member of an IntEnum equals its number. That is no reason to refuse a write, but a step can keep the member."""
+    numbers = {key for key in read if key.__class__ is int} if MODE.get().step_function is not None else set[int]()
+    return [
+        key
+        for key in sent
+        if key.__class__ is not str and (key not in read or (isinstance(key, Enum) and key in numbers))
+    ]
+
+
 def _conversions(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[Conversion]:
     kind, read_kind = sent.__class__, read.__class__
     container = container_of(kind)
     is_alike = container is not None and container is container_of(read_kind)
     if kind is not read_kind and (read_kind in PLAIN or (field_names(kind) and not issubclass(read_kind, kind))):
-        is_converted = kind not in SCALARS if kept is Kept.TYPES else not is_alike and sent != read
+        is_converted = kind not in SCALARS if kept is Kept.TYPES else not (is_alike or sent is None) and sent != read
         if kept > Kept.KEYS and is_converted:
             description = f"`{place}` is of type {format_type(kind)}, and is read as {format_type(read_kind)}"
             loses_fields = read_kind not in PLAIN and not set(field_names(kind)) <= set(field_names(read_kind))
             yield Conversion(description, _annotation_for(sent), loses_fields)
     if is_alike and container is dict:
         members = cast("Mapping[Any, Any]", sent)
-        if converted := [key for key in members if key.__class__ is not str and key not in read]:
+        if converted := _converted_keys(members, read):
             name = format_type(converted[0].__class__)
             annotation = f"dict[{name}, {_common_annotation(members.values())}]"
             yield Conversion(f"`{place}` has a key of type {name}, which is read as a string", annotation)

@@ -24,7 +24,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 
 from holdfast import InvalidValue, TerminalError
 from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
-from holdfast._handler.journal.rules import CLASS_RULES
+from holdfast._handler.journal.rules import CLASS_RULES, LOSSLESS_RULES
 from holdfast._handler.steps.results.result_format import Oversized, format_of
 from holdfast_cluster.admin.display import format_payload
 from holdfast_proto.endpoint_pb2 import NewerField
@@ -113,7 +113,7 @@ async def test_a_result_comes_back_with_its_classes(hint, value):
 
 def test_json_and_its_conversions_come_first():
     assert recorded(Payment(1), Payment) == recorded({"cents": 1}, Payment) == recorded(Gift(1), Any) == b'{"cents":1}'
-    assert recorded({1: DAY}) == b'{"1":"2026-01-02"}'
+    assert recorded({"due": DAY}, dict) == b'{"due":"2026-01-02"}'
 
 
 def test_a_subclass_that_only_json_can_write_comes_back_as_the_declared_class():
@@ -252,7 +252,7 @@ async def test_the_messages_of_langchain_keep_their_classes():
     assert await replayed(returning(messages, list[BaseMessage])) == messages
     for value, hint in ((messages[1], T), (messages, list[T]), ({"raw": messages[1], "parsed": Payment(1)}, T)):
         assert await replayed(returning(value, hint)) == value
-    assert await replayed(returning(Payment(1), T)) == {"cents": 1}
+    assert await replayed(returning(Payment(1), T)) == Payment(1)
 
 
 class Completion(BaseModel, Generic[T]):
@@ -262,7 +262,7 @@ class Completion(BaseModel, Generic[T]):
 def test_the_advised_annotation_has_no_type_variable_and_keeps_the_value(caplog, monkeypatch):
     monkeypatch.setattr("holdfast._values.open_types._warned", set())
     value = Completion[TypeVar("Format")](parsed=1)
-    recorded(value, T)
+    format_of(function := returning(value, T)).write(value, function, LOSSLESS_RULES - 1, 1_000)
     assert "`-> Completion`" in caplog.text
     assert read(recorded(value, Completion), Completion) == value
 

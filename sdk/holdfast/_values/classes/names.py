@@ -102,7 +102,8 @@ class DeclaredClasses:
             return name
         # Libraries wrap a program's model in a subclass of the same name, which they create at run time.
         for each in (origin := generic_origin(kind)).__mro__:
-            if each.__name__ == origin.__name__ and self._exactly(full_name(each)) is each:
+            is_namesake = each.__name__ == origin.__name__ and self._exactly(full_name(each)) is each
+            if is_namesake and (declared_fields(each) or not declared_fields(origin)):  # An empty base would lose all.
                 return full_name(each)
         return full_name(origin) if self.is_local_subclass(kind) else global_name(kind)
 

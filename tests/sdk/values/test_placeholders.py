@@ -23,7 +23,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from holdfast import Context, ObjectContext, RetryPolicy, TerminalError, VirtualObject, saga
 from holdfast._handler.attempt.newer_fields import check_fields
 from holdfast._handler.journal import journal
-from holdfast._handler.journal.rules import PLACEHOLDER_RULES, rules_field
+from holdfast._handler.journal.rules import CURRENT_RULES, PLACEHOLDER_RULES, rules_field
 from holdfast._handler.sameness.detached import is_same_step
 from holdfast._handler.sameness.digest import digest_of
 from holdfast._handler.steps.attempt import proposals
@@ -233,7 +233,9 @@ async def test_a_placeholder_passes_through_tasks_and_further_steps(replay):
 
 @pytest.mark.parametrize("value", [RESPONSE, Booking(1, RESPONSE)])
 def test_the_checks_of_the_sdk_are_no_use(value):
-    (content, one), (_, other) = (format_of(returning(value)).write_with_placeholders(value, "it") for _ in range(2))
+    (content, one), (_, other) = (
+        format_of(returning(value)).write_with_placeholders(value, "it", CURRENT_RULES) for _ in range(2)
+    )
     check_fields([NewerField(name="value", type="Booking")], content, one)
     assert digest_of({"booking": one}, ()) == digest_of({"booking": other}, ())
     old, new = (SimpleNamespace(name="", function=print, args=(it,), kwargs={}, again=False) for it in (one, other))

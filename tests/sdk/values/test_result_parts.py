@@ -13,6 +13,8 @@ from sqlmodel import Field, SQLModel
 from typing_extensions import TypedDict
 
 from holdfast import InvalidValue
+from holdfast._handler.journal.rules import LOSSLESS_RULES
+from holdfast._handler.steps.results.result_format import format_of
 from holdfast._values import open_types
 from tests.sdk.values.steps import NO_HINT, read, recorded, replayed, returning
 
@@ -94,7 +96,7 @@ async def test_a_subclass_changes_no_other_part(kind):
 
 async def test_a_dict_beside_a_subclass_becomes_the_declared_class():
     pages = [LastPage(DAY, {1: 2}, 1), {"item": 1, "details": {}, "score": 1}]
-    assert await replayed(returning(pages, list[Page])) == [LastPage(str(DAY), {"1": 2}, 1), Page(1, {}, 1)]
+    assert await replayed(returning(pages, list[Page])) == [LastPage(DAY, {1: 2}, 1), Page(1, {}, 1)]
 
 
 def test_a_secret_beside_such_a_number_is_still_refused():
@@ -224,7 +226,8 @@ async def test_the_annotation_that_a_warning_advises_keeps_the_models(
     hint, value, advice, advised, caplog, monkeypatch
 ):
     monkeypatch.setattr(open_types, "_warned", set())
-    assert await replayed(returning(value, hint)) != value
+    assert await replayed(function := returning(value, hint)) == value
+    format_of(function).write(value, function, LOSSLESS_RULES - 1, 1_000)  # Only earlier rules convert it, and warn.
     assert f"`-> {advice}`" in caplog.text
     assert await replayed(returning(value, advised)) == value
 

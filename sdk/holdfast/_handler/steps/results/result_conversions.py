@@ -28,10 +28,12 @@ from holdfast._values.classes.objects import field_values, with_fields
 from holdfast._values.classes.rows import is_row_class
 from holdfast._values.classes.serialisers import custom_fields
 from holdfast._values.json import NotFinite
+from holdfast._values.notes import noted, restored
 from holdfast._values.parts import container_of, parts_of
 from holdfast._values.pydantic_serde import is_pydantic, may_change
 from holdfast._values.sets import sort_sets
 from holdfast.serde import ANY
+from holdfast_proto.values.notes import NOTE_ENDINGS
 
 _Convert = Callable[[Any], Any]
 _SEQUENCES: tuple[Any, ...] = (list, tuple, deque)
@@ -60,6 +62,18 @@ def with_classes_of(sent: Any, read: Any) -> Any:
         if key in sent or len(sent) == len(read):
             merged[key] = with_classes_of(sent[key if key in sent else in_order], read[key])
     return merged
+
+
+def with_declared_classes(sent: Any, read: Any) -> Any:
+    """Return ``sent`` with the objects that JSON has made of its dicts in ``read``."""
+    kind = sent.__class__
+    if kind is dict and field_names(read.__class__):
+        return read
+    if kind is dict and read.__class__ is dict and len(sent) == len(read):
+        return dict(zip(sent, map(with_declared_classes, sent.values(), read.values()), strict=True))
+    if kind in _SEQUENCES and read.__class__ in _SEQUENCES and len(sent) == len(read):
+        return kind(map(with_declared_classes, sent, read))
+    return sent
 
 
 def with_open_parts_converted(value: Any, hint: Any) -> Any:
@@ -150,7 +164,7 @@ def _plain(value: Any) -> Any:
             return ANY.deserialize(ANY.serialize(value))
         except NotFinite:
             data = msgspec.to_builtins(value, str_keys=True, enc_hook=_plain_member)
-            return sort_sets(value, json.loads(json.dumps(data)))
+            return _with_keys_and_zones(value, sort_sets(value, json.loads(json.dumps(data))))
     return value
 
 
@@ -168,5 +182,10 @@ def _plain_member(value: Any) -> Any:
 def _plain_in_model(value: Any) -> Any:
     """Like `_plain`. pydantic writes bytes and durations in its own way."""
     with suppress(ValueError, TypeError):
-        return sort_sets(value, json.loads(sys.modules["pydantic_core"].to_json(value)))
+        return _with_keys_and_zones(value, sort_sets(value, json.loads(sys.modules["pydantic_core"].to_json(value))))
     return value
+
+
+def _with_keys_and_zones(sent: Any, read: Any) -> Any:
+    note = noted(sent, b"null")
+    return restored(read, Any, note) if note.endswith(NOTE_ENDINGS) else read

@@ -16,7 +16,11 @@ from msgspec.structs import replace
 from holdfast._calls import wire
 from holdfast._calls.hints import UNDECLARED, result_hint, result_serde
 from holdfast._handler.journal.rules import CLASS_RULES, LOSSLESS_RULES, VALUE_RULES
-from holdfast._handler.steps.results.result_conversions import with_classes_of, with_open_parts_converted
+from holdfast._handler.steps.results.result_conversions import (
+    with_classes_of,
+    with_declared_classes,
+    with_open_parts_converted,
+)
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import SCALARS, LossyValue
 from holdfast._values.classes.declared import has_lost_class, is_instance, why_unrecordable
@@ -24,7 +28,7 @@ from holdfast._values.classes.last_resort import NotReplaceable, serialize_with_
 from holdfast._values.classes.results import CLASSES_MARK, ClassSerde
 from holdfast._values.json import format_type
 from holdfast._values.mode import MODE, Mode, in_mode
-from holdfast._values.open_types import WARNINGS_MAX, result_of
+from holdfast._values.open_types import WARNINGS_MAX, Kept, kept_by, result_of
 from holdfast._values.unset_fields import serialize_with_unset
 from holdfast.errors import DefinitionError, InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, serde_for, type_name, write_scalar
@@ -104,7 +108,7 @@ class ResultFormat:
         except LossyValue:
             if self._has_classes:
                 with suppress(ValueError, TypeError, Oversized):  # JSON is better than a failure.
-                    return self._with_classes(value, bytes_max, may_query)
+                    return self._with_classes(self._with_declared_classes(value), bytes_max, may_query)
         with in_mode(Mode.tolerating_losses):
             return self._write(value, function, rules, bytes_max, may_query)
 
@@ -192,13 +196,19 @@ class ResultFormat:
             problem = error if isinstance(error, InvalidValue) else wire.format_error(error)
             raise InvalidValue(f"it does not fit the declared type, {type_name(serde)}: {problem}") from error
 
+    def _with_declared_classes(self, value: Any) -> Any:
+        if self._classes.declared.classes:
+            with suppress(ValueError, TypeError), in_mode(Mode.as_release_0_4), in_mode(Mode.keeping_subclasses):
+                return with_declared_classes(value, self._serde.deserialize(self._serde.serialize(value)))
+        return value
+
     def _converted(self, value: Any) -> Any:
         """Return the value with the conversions that JSON makes in other values of its type."""
         is_collection = issubclass(value.__class__, list | tuple | dict)
         if self.json_problem or (self._serde is UNDECLARED and not is_collection):
             return value
-        if (self._serde is UNDECLARED or self._is_generic) and MODE.get().uses_notes:  # JSON converts nothing there.
-            return value
+        if (self._serde is UNDECLARED or kept_by(self._hint) is Kept.TYPES) and MODE.get().uses_notes:
+            return value  # JSON converts nothing there.
         return with_open_parts_converted(value, self._hint)
 
     def _with_classes(self, value: Any, bytes_max: int, may_query: bool) -> tuple[bytes, Any]:

@@ -92,6 +92,9 @@ class Partition:
         self._node = node
         self._machine = StateMachine(self.storage, number, PARTITIONS)
 
+    def awaited_by(self, invocation_id: bytes) -> None:
+        return None
+
     def clock_ms(self) -> int:
         return self._node.now_ms
 

@@ -226,7 +226,8 @@ async def test_the_annotation_that_a_warning_advises_keeps_the_models(
     hint, value, advice, advised, caplog, monkeypatch
 ):
     monkeypatch.setattr(open_types, "_warned", set())
-    assert await replayed(function := returning(value, hint)) == value
+    function = returning(value, hint)
+    assert await replayed(function) == value
     format_of(function).write(value, function, LOSSLESS_RULES - 1, 1_000)  # Only earlier rules convert it, and warn.
     assert f"`-> {advice}`" in caplog.text
     assert await replayed(returning(value, advised)) == value

@@ -178,7 +178,7 @@ def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tm
             pytest.raises(TerminalError, match="a token that names other"),
         ):
             asyncio.run(forward_in("other", admin, client=client))
-        with SyncClient(site.address, credentials=ingress) as client:
+        with SyncClient(site.address, credentials=ingress, codec=codec) as client:
             assert asyncio.run(forward_in("jobs3", worker, client=client)) == 6
         asyncio.run(with_async_client())
         _, measure, _ = make_jobs("jobs1")

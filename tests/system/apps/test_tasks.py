@@ -156,7 +156,7 @@ def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tm
             return await client.call(forward)
 
     async def with_async_client():
-        async with Client(site.address, credentials=ingress) as client:
+        async with Client(site.address, credentials=ingress, codec=codec) as client:
             _, measure, _ = make_jobs("jobs1", client=client)
             assert (await measure.options(delay="1h").asend("a")).execution_time_ms > 0
             with pytest.raises(UsageError, match="SyncClient"):
@@ -186,4 +186,5 @@ def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tm
             measure.options(timeout=0.01).send("a")
         monkeypatch.setenv("HOLDFAST_ADDRESS", site.address)
         monkeypatch.setenv("HOLDFAST_TOKEN", ingress.token)
-        assert measure.send("a").id
+        with pytest.raises(IngressError, match="has a codec"):  # It has reached the node, with its token.
+            measure.send("a")

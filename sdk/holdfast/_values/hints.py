@@ -1,5 +1,8 @@
 """Follows a type hint into the parts of a value that was read with it. Where that is not possible, the hint is None."""
 
+# A hint may be any class, so its type arguments are unknown.
+# pyright: reportUnknownArgumentType=false
+
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
@@ -103,7 +106,9 @@ def field_hints(kind: Any) -> dict[str, Any]:
 
 def _filled(hint: Any, generic: Any) -> Any:
     """Replace the type variables in a hint with the arguments of the generic class or alias that it belongs to."""
-    given = dict(zip(getattr(get_origin(generic), "__parameters__", ()), get_args(generic), strict=False))
+    given: dict[Any, Any] = dict(
+        zip(getattr(get_origin(generic), "__parameters__", ()), get_args(generic), strict=False)
+    )
     if isinstance(hint, TypeVar):
         return given.get(hint, hint)
     variables = getattr(hint, "__parameters__", ()) if given and get_origin(hint) is not None else ()

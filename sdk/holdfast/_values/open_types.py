@@ -193,7 +193,7 @@ def _conversions(kept: Kept, sent: Any, read: Any, place: str) -> Iterator[Conve
             yield Conversion(f"`{place}` has a key of type {name}, which is read as a string", annotation)
         for key in members:
             if key in read:
-                yield from _conversions(kept, sent[key], read[key], f"{place}.{key}")
+                yield from _conversions(kept, members[key], read[key], f"{place}.{key}")
     elif is_alike or kind is read_kind:
         for (step, one), (_, other) in zip(members_of(sent), members_of(read), strict=False):
             yield from _conversions(kept, one, other, place + step)

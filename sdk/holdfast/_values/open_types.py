@@ -171,7 +171,7 @@ def _converted_keys(sent: Mapping[Any, Any], read: Mapping[Any, Any]) -> list[An
     return [
         key
         for key in sent
-        if key.__class__ is not str and (key not in read or (isinstance(key, Enum) and key in numbers))
+        if key.__class__ is not str and (key not in read or (key in numbers and isinstance(key, Enum)))
     ]
 
 

@@ -1,4 +1,8 @@
-"""Encodes the source line that issues a command, and caches it for the process."""
+"""Encodes the source line that issues a command, and caches it for the process.
+
+That line explains a later mismatch. It is an extra field of the command (`IssuedAt` in protocol.proto), which other
+readers skip.
+"""
 
 from __future__ import annotations
 

@@ -12,11 +12,11 @@ import gc
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from traceback import walk_tb
-from types import AsyncGeneratorType, CodeType, FrameType
+from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from holdfast._handler.diagnostics.location import OWNERS
-from holdfast._handler.runners.control_flow import catching_lines, handler_lines, may_catch, raising_lines
+from holdfast._handler.runners.control_flow import catching_lines, cleans_up, handler_lines, may_catch, raising_lines
 
 _EXITS = ("__exit__", "__aexit__")
 _GENERATOR_EXITS = ("_GeneratorContextManager.__exit__", "_AsyncGeneratorContextManager.__aexit__")
@@ -84,6 +84,35 @@ def running_cleanup(outermost: CodeType) -> CleanupCall | None:
 
 def waits_in_cleanup(coroutine: Any) -> bool:
     return CleanupTest(frames := [*waiting_frames(coroutine)]).includes(frames)
+
+
+def cleanup_under_way(coroutine: Any) -> FrameType | None:
+    """Return the outermost frame of the cleanup in which the coroutine waits."""
+    frames = [*waiting_frames(coroutine)]
+    call = CleanupCall.among(frames) if CleanupTest(frames).includes(frames) else None
+    return None if call is None else call.frame
+
+
+def has_cleanup_ahead(coroutine: Any) -> bool:
+    """Return whether the program's own cleanup is under way in a coroutine, or would follow its cancellation."""
+    for awaitable, frame in _awaited_chain(coroutine):
+        code = frame.f_code
+        if OWNERS[code.co_filename] is not None and (
+            cleans_up(code, frame.f_lasti)
+            or frame.f_lineno in handler_lines(code, only_finally=False)
+            or code.co_name in _EXITS
+            or any(map(_is_own_exit, gc.get_referents(awaitable)))
+        ):
+            return True
+    return False
+
+
+def _is_own_exit(value: object) -> bool:
+    """A frame's stack holds the exits of its open ``with`` blocks. Those of a semaphore or a hold undo nothing."""
+    function = value.__func__ if type(value) is MethodType else value
+    if type(function) is not FunctionType or function.__name__ not in _EXITS:
+        return False
+    return OWNERS[function.__code__.co_filename] is not None or function.__module__ == "contextlib"
 
 
 def is_handling(frames: Sequence[FrameType]) -> bool:
@@ -186,11 +215,15 @@ def running_frames(outermost: CodeType, thread: int | None = None) -> list[Frame
 
 def waiting_frames(awaitable: Any) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine, and of all that it awaits."""
+    return (frame for _, frame in _awaited_chain(awaitable))
+
+
+def _awaited_chain(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
     while awaitable is not None:
         if type(awaitable).__name__ in ("async_generator_asend", "async_generator_athrow"):  # These have no attributes.
             awaitable = next(filter(_is_generator, gc.get_referents(awaitable)), None)
         if (frame := _first_of(awaitable, "cr_frame", "ag_frame", "gi_frame")) is not None:
-            yield frame
+            yield awaitable, frame
         awaitable = _first_of(awaitable, "cr_await", "ag_await", "gi_yieldfrom")
 
 

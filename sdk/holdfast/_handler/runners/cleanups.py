@@ -12,7 +12,10 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any
 
+from holdfast._handler.runners.cleanup_code import has_cleanup_ahead
+
 Cleanup = Callable[[], Coroutine[Any, Any, None]]
+_Generator = tuple[Any, "asyncio.Task[Any]", Context]
 
 GENERATORS_SLACK = 16
 """The finished generators are forgotten when their list has doubled and grown by this many more."""
@@ -23,7 +26,8 @@ class Cleanups:
 
     def __init__(self) -> None:
         self._due: dict[object, tuple[Cleanup, Context]] = {}
-        self._generators: deque[tuple[Any, asyncio.Task[Any], Context]] = deque()  # oldest first
+        self._generators: deque[_Generator] = deque()  # oldest first
+        self._of_live_tasks: list[_Generator] = []  # those that `start_next` has passed over
         self._prune_at = GENERATORS_SLACK
         self._task: asyncio.Task[None] | None = None
 
@@ -44,14 +48,23 @@ class Cleanups:
             self._prune_at = 2 * len(self._generators) + GENERATORS_SLACK
         self._generators.append((generator, task, context))
 
+    def tasks_with_generators(self) -> set[asyncio.Task[Any]]:
+        """Return the live tasks that `start_next` has found with a generator that would clean up."""
+        return {task for generator, task, _ in self._of_live_tasks if has_cleanup_ahead(generator)}
+
+    def retry_passed_over(self) -> None:
+        self._generators.extend(self._of_live_tasks)
+        self._of_live_tasks.clear()
+
     def start_next(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Return whether a cleanup was started. The loop reports its error like that of any task that nobody awaits."""
         if self.is_running:
             return False
         while self._generators:
-            generator, task, context = self._generators.popleft()
-            # A task that still runs is dropped with the handler, without its cleanup.
-            if generator.ag_frame is not None and task.done() and not generator.ag_running:
+            entry = generator, task, context = self._generators.popleft()
+            if not task.done():
+                self._of_live_tasks.append(entry)
+            elif generator.ag_frame is not None and not generator.ag_running:
                 self._task = loop.create_task(_close(generator), context=context)
                 return True
         if not self._due:

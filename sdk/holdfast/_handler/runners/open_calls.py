@@ -177,6 +177,15 @@ class OpenCalls(msgspec.Struct, eq=False):
             if not self._is_left_to_another(call):
                 self.cancel(call)
 
+    def keep_given_up(self, is_kept: Callable[[OpenCall], bool]) -> None:
+        """Let callees run on whose tasks the SDK has cancelled only because the handler has ended."""
+        calls, self.given_up = self.given_up or [], []
+        for call in calls:
+            if call.cancel_abandoned is None and is_kept(call):
+                self._report_left_running(call, "ends without the result of")
+            else:
+                self.given_up.append(call)
+
     def _is_left_to_another(self, call: OpenCall) -> bool:
         """Return whether another call of the same callee still wants its result, or has cancelled it already."""
         calls = self._sharing.get(call.work, ()) if call.work is not None and self._sharing else ()

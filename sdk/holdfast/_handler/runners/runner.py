@@ -59,13 +59,17 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     """Whether a cancellation has asked it to stop. Until the future is done, the handler still gets its success."""
     is_of_failing_run = False
     """Whether the cleanup of its run has begun, which must fail; see `failed_gathers`."""
+    is_of_left_task = False
+    """Whether it was open when the handler ended and left tasks that clean up; see `left_tasks`."""
     framework_run: FrameworkRun | None = None
     """The run that has issued it from one of its tasks."""
 
     @property
     def is_of_failed_run(self) -> bool:
-        """Whether its framework's run has failed, which is no giving up. A cancellation has a wait of its own."""
-        return self.framework_run is not None and self.framework_run.has_failed and not self.is_stopping
+        """Whether its framework's run has failed, or its handler has ended, neither of which is a giving up. A
+        cancellation has a wait of its own."""
+        has_failed = self.framework_run is not None and self.framework_run.has_failed
+        return (has_failed or self.is_of_left_task) and not self.is_stopping
 
     def future_of_step(self) -> DurableFuture[T]:
         """Return this future, also if it is asked through a `WatchedWaiter`."""

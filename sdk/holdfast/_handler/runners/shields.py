@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, cast
 
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall
@@ -78,6 +78,21 @@ class ShieldedWork:
             future.remove_done_callback(_keep_awaited)  # That of the previous call.
             future.add_done_callback(_keep_awaited)
         return bool(unfinished)
+
+
+def awaits_step_or_call(task: DurableTask[Any]) -> bool:
+    """Return whether the task waits for work, also through shields, gathers and other tasks."""
+    shields = cast("InvocationLoop", task.get_loop()).shields
+    pending: list[asyncio.Future[Any]] = [task]
+    seen: set[int] = set()
+    while pending:
+        future = pending.pop()
+        if id(future) not in seen and not future.done():
+            if _is_step_or_call(future):
+                return True
+            seen.add(id(future))
+            pending += (shields[future],) if future in shields else _awaited_by(future)
+    return False
 
 
 def _awaited_by(future: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]]:

@@ -86,7 +86,7 @@ async def test_the_handlers_end_closes_its_generators(replay, fails, caplog) -> 
     assert "aclosing" not in caplog.text
 
 
-async def test_a_task_that_is_dropped_keeps_its_generator() -> None:
+async def test_the_generator_of_a_task_that_is_left_behind_is_closed() -> None:
     async def reads(ctx: Context) -> None:
         async for _ in pages(ctx, "a"):
             await ctx.sleep(60)
@@ -95,4 +95,4 @@ async def test_a_task_that_is_dropped_keeps_its_generator() -> None:
         await asyncio.wait([asyncio.create_task(reads(ctx))], timeout=5)
 
     await finishes(code)
-    assert effects == ["open a"]
+    assert effects == ["open a", "close a"]

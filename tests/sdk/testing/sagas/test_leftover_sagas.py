@@ -144,10 +144,10 @@ async def leaves_no_undo(ctx: Context) -> None:
     await asyncio.wait([task], timeout=5)
 
 
-async def test_a_task_with_nothing_to_undo_is_dropped() -> None:
+async def test_a_task_with_nothing_to_undo_only_cleans_up() -> None:
     async with Engine([trips]) as engine:
         await engine.call(leaves_no_undo)
-    assert world == ["charge A"]
+    assert world == ["charge A", "unlock"]
 
 
 # ---------------------------------------------------------------- checkpoints

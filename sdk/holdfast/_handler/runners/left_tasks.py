@@ -1,0 +1,104 @@
+"""Lets the tasks that a handler leaves behind clean up, as ``asyncio.run`` does.
+
+Most such tasks have no cleanup, and are simply dropped with the handler. If one has, all are cancelled, since the
+others would go on working meanwhile. The handler then ends when no task cleans up any more, so one that swallows its
+cancellation delays nothing.
+
+The handler has not given their work up. So a step's success is still recorded, and a callee is cancelled only if
+cleanup follows its call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from holdfast._handler.runners.cleanup_code import cleanup_under_way, has_cleanup_ahead, is_leaving, waiting_frames
+from holdfast._handler.runners.loop import InvocationLoop
+from holdfast._handler.runners.open_calls import OpenCalls
+from holdfast._handler.runners.shields import LiveTasks, awaits_step_or_call
+from holdfast._handler.runners.tasks import DurableTask
+from holdfast._sdk_logger import SdkLogger
+
+logger = SdkLogger()
+
+
+class LeftTasks:
+    """Created when a handler has ended for good, and `has_cleanup` is true."""
+
+    def __init__(self, loop: InvocationLoop, calls: OpenCalls) -> None:
+        self._loop = loop
+        self._calls = calls
+        self._cancelled: set[int] = set()  # the serials of tasks
+        self._under_way: dict[int, FrameType] = {}  # the cleanup that had begun, by the serial of its task
+        for serial, task in loop.live_tasks().items():
+            task.add_done_callback(self._report_failure)
+            if task.is_cancelled and _is_cleaning_up(task):
+                self._cancelled.add(serial)
+            elif (frame := cleanup_under_way(task.get_coro())) is not None:
+                self._under_way[serial] = frame
+        for future in _open_steps(loop):
+            future.is_of_left_task = not future.done()
+
+    def wind_down(self) -> bool:
+        """Cancel what is due now, and return whether the handler may end. Call it again after each notification.
+
+        A task is left to its creator as long as that lives, whose cleanup may need it."""
+        while not self._loop.paused:
+            tasks = self._loop.live_tasks()
+            due = [task for task in tasks.values() if task.creator not in tasks and not self._is_spared(task)]
+            if not due:
+                return not any(map(_is_cleaning_up, tasks.values()))
+            self._cancel(due, tasks)
+        return False
+
+    def _is_spared(self, task: DurableTask[Any]) -> bool:
+        """A task is cancelled once, and only after the steps and calls of the cleanup that it was in."""
+        if task.serial in self._cancelled:
+            return True
+        frame = self._under_way.get(task.serial)
+        return frame is not None and frame is cleanup_under_way(task.get_coro()) and awaits_step_or_call(task)
+
+    def _cancel(self, due: list[DurableTask[Any]], tasks: LiveTasks) -> None:
+        loop, cleaning = self._loop, set[int]()
+        for serial, task in tasks.items() if self._calls.calls else ():
+            if task.creator in cleaning or has_cleanup_ahead(task.get_coro()):
+                cleaning.add(serial)
+        self._calls.cancel_given_up()
+        last_number = loop.last_number
+        for task in due:
+            self._cancelled.add(task.serial)
+            task.cancel()
+        loop.run()
+        has_issued_work = loop.last_number > last_number
+        self._calls.keep_given_up(lambda call: not (has_issued_work and call.task in cleaning))
+
+    def _report_failure(self, task: asyncio.Future[Any]) -> None:
+        """A ``gather`` that has failed would drop the error."""
+        invocation = self._loop.invocation
+        if not task.cancelled() and (error := task.exception()) is not None and not invocation.replaying:
+            extra = {"holdfast": (invocation, True)}
+            logger.error("%s has ended, and a task that it left failed: %s", invocation.path, error, extra=extra)
+
+
+def has_cleanup(loop: InvocationLoop) -> bool:
+    """Return whether a live task is cleaning up, or would do so if it were cancelled."""
+    generators = set() if loop.cleanups is None else loop.cleanups.tasks_with_generators()
+    return any(task in generators or has_cleanup_ahead(task.get_coro()) for task in loop.live_tasks().values())
+
+
+def has_unawaited_step(loop: InvocationLoop) -> bool:
+    """Return whether a step was issued after the handler's last wait. `unawaited_steps` reports that mistake."""
+    steps = (future for future in _open_steps(loop) if not (future.done() or future.is_cleanup or future.is_wait))
+    return any((future.task or future.number) > loop.waited_at for future in steps)
+
+
+def _is_cleaning_up(task: DurableTask[Any]) -> bool:
+    return is_leaving([*waiting_frames(task.get_coro())])
+
+
+def _open_steps(loop: InvocationLoop) -> Iterator[Any]:
+    waiters: dict[int, Any] = loop.completions.waiters
+    return (waiters[number].future_of_step() for number in loop.completions.open_steps())

@@ -183,8 +183,30 @@ async def wait_a_month(ctx):
     await ctx.sleep("30d")
 
 
-async def test_a_task_that_the_handler_has_cancelled_finishes_its_cleanup():
-    services, handler = served(lambda ctx: in_finally(ctx, wait_a_month), "cancels")
+async def pauses_in_clause(ctx):
+    try:
+        await wait_a_month(ctx)
+    except asyncio.CancelledError:
+        await ctx.sleep(1)
+        await ctx.run(note, "unlocked")
+
+
+async def needs_its_task(ctx):
+    async def flush():
+        await is_closing.wait()
+        await ctx.run(note, "unlocked")
+
+    is_closing, flushing = asyncio.Event(), asyncio.create_task(flush())
+    try:
+        await wait_a_month(ctx)
+    finally:
+        is_closing.set()
+        await flushing
+
+
+@pytest.mark.parametrize(("part", "ending"), [(pauses_in_clause, "cancels"), (needs_its_task, "returns")])
+async def test_cleanup_is_not_interrupted_and_keeps_its_tasks(part, ending):
+    services, handler = served(part, ending)
     async with Engine(services) as engine:
         await engine.call(handler)
         assert store.ledger == ["unlocked"]
@@ -278,6 +300,39 @@ async def test_a_reset_does_not_continue_a_task_whose_lock_was_released():
     async with Engine(services) as engine:
         run, _ = await end_of(engine, handler)
         with pytest.raises(IngressError, match="note"):
+            await engine.reset(run.id)
+
+
+async def hang() -> None:
+    store.is_asked.set()
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(
+    ("part", "refusal"),
+    [
+        (lambda ctx: counted(ctx, lambda ctx: ctx.run(hang)), "hang .* may have acted"),
+        (lambda ctx: in_finally(ctx, lambda ctx: ctx.run(hang)), "hang .* may have acted"),
+        (lambda ctx: in_finally(ctx, wait_a_month), "note"),
+    ],
+)
+async def test_a_reset_after_an_error_of_the_handler_needs_force_too(part, refusal):
+    service = Service("orders")
+
+    @service.handler
+    async def code(ctx: Context) -> None:
+        task = asyncio.create_task(part(ctx))
+        await ctx.run(until, store.is_asked.is_set)
+        if store.is_broken:
+            raise TerminalError("declined")
+        task.cancel()
+
+    async with Engine([service]) as engine:
+        run = await engine.send(code)
+        with pytest.raises(TerminalError, match="declined"):
+            await run.result()
+        store.is_broken = False
+        with pytest.raises(IngressError, match=refusal):
             await engine.reset(run.id)
 
 

@@ -5,7 +5,7 @@ others would go on working meanwhile. The handler then ends when no task cleans 
 cancellation delays nothing.
 
 The handler has not given their work up. So a step's success is still recorded, and a callee is cancelled only if
-cleanup follows its call.
+the cleanup around its call waits for something, such as a step that releases a lock.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ class LeftTasks:
     def __init__(self, loop: InvocationLoop, calls: OpenCalls) -> None:
         self._loop = loop
         self._calls = calls
+        self._last_serial = loop.newest_serial
+        """Later tasks are neither cancelled nor awaited, since a task may start its own successor when it ends."""
         self._cancelled: set[int] = set()  # the serials of tasks
         self._under_way: dict[int, FrameType] = {}  # the cleanup that had begun, by the serial of its task
         for serial, task in loop.live_tasks().items():
             task.add_done_callback(self._report_failure)
-            if task.is_cancelled and _is_cleaning_up(task):
-                self._cancelled.add(serial)
-            elif (frame := cleanup_under_way(task.get_coro())) is not None:
+            if (frame := cleanup_under_way(task.get_coro())) is not None:
                 self._under_way[serial] = frame
         for future in _open_steps(loop):
             future.is_of_left_task = not future.done()
@@ -47,7 +47,7 @@ class LeftTasks:
 
         A task is left to its creator as long as that lives, whose cleanup may need it."""
         while not self._loop.paused:
-            tasks = self._loop.live_tasks()
+            tasks = {serial: task for serial, task in self._loop.live_tasks().items() if serial <= self._last_serial}
             due = [task for task in tasks.values() if task.creator not in tasks and not self._is_spared(task)]
             if not due:
                 return not any(map(_is_cleaning_up, tasks.values()))
@@ -55,25 +55,23 @@ class LeftTasks:
         return False
 
     def _is_spared(self, task: DurableTask[Any]) -> bool:
-        """A task is cancelled once, and only after the steps and calls of the cleanup that it was in."""
-        if task.serial in self._cancelled:
+        """A task is cancelled once, also by its creator, and only after the work of the cleanup that it was in."""
+        if task.serial in self._cancelled or (task.is_cancelled and _is_cleaning_up(task)):
             return True
         frame = self._under_way.get(task.serial)
         return frame is not None and frame is cleanup_under_way(task.get_coro()) and awaits_step_or_call(task)
 
     def _cancel(self, due: list[DurableTask[Any]], tasks: LiveTasks) -> None:
-        loop, cleaning = self._loop, set[int]()
-        for serial, task in tasks.items() if self._calls.calls else ():
-            if task.creator in cleaning or has_cleanup_ahead(task.get_coro()):
-                cleaning.add(serial)
         self._calls.cancel_given_up()
-        last_number = loop.last_number
         for task in due:
             self._cancelled.add(task.serial)
             task.cancel()
-        loop.run()
-        has_issued_work = loop.last_number > last_number
-        self._calls.keep_given_up(lambda call: not (has_issued_work and call.task in cleaning))
+        self._loop.run()
+        cleaning = set[int]()
+        for serial, task in tasks.items():
+            if task.creator in cleaning or (not task.done() and _is_cleaning_up(task)):
+                cleaning.add(serial)
+        self._calls.keep_given_up(lambda call: call.task not in cleaning)
 
     def _report_failure(self, task: asyncio.Future[Any]) -> None:
         """A ``gather`` that has failed would drop the error."""

@@ -179,12 +179,20 @@ class OpenCalls(msgspec.Struct, eq=False):
 
     def keep_given_up(self, is_kept: Callable[[OpenCall], bool]) -> None:
         """Let callees run on whose tasks the SDK has cancelled only because the handler has ended."""
-        calls, self.given_up = self.given_up or [], []
+        invocation, calls, self.given_up = self._invocation, self.given_up or [], []
         for call in calls:
             if call.cancel_abandoned is None and is_kept(call):
                 self._report_left_running(call, "ends without the result of")
-            else:
-                self.given_up.append(call)
+                continue
+            self.given_up.append(call)
+            if call.cancel_abandoned is None and not invocation.replaying:
+                logger.warning(
+                    "%s has ended, and cancels its call of %s, around which a task cleans up. Pass "
+                    "cancel_abandoned=False to keep such a call, or True if this is intended",
+                    invocation.path,
+                    call.target,
+                    extra={"holdfast": (invocation, True)},
+                )
 
     def _is_left_to_another(self, call: OpenCall) -> bool:
         """Return whether another call of the same callee still wants its result, or has cancelled it already."""

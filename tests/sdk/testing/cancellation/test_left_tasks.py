@@ -262,13 +262,22 @@ async def only_leaves_blocks(ctx):
             pass
 
 
-@pytest.mark.parametrize("part", [swallows, sleeps_in_cleanup, waits_in_vain, only_leaves_blocks])
+async def starts_its_successor(ctx):
+    try:
+        await wait_a_month(ctx)
+    finally:
+        store.ledger.append(asyncio.create_task(starts_its_successor(ctx)))
+        assert len(store.ledger) < 100
+
+
+@pytest.mark.parametrize("part", [swallows, sleeps_in_cleanup, waits_in_vain, only_leaves_blocks, starts_its_successor])
 async def test_a_task_that_never_ends_does_not_hold_the_run(part):
     services, handler = served(part, "returns")
     async with Engine(services, replay="never") as engine:
         began = engine.now
         await asyncio.wait_for(engine.call(handler), SECONDS_MAX)
         assert (engine.now - began).days == 0
+    assert len(store.ledger) < 10
 
 
 async def counted(ctx, work=work):
@@ -340,11 +349,15 @@ async def call_deliver(ctx):
     await ctx.call(deliver)
 
 
-async def sends_in_finally(ctx):
+async def emits_in_finally(ctx):
     try:
         await call_deliver(ctx)
     finally:
-        ctx.send(unlock)
+        ctx.emit("one part has ended")
+
+
+async def beside_other_cleanup(ctx):
+    await asyncio.gather(counted(ctx, call_deliver), in_finally(ctx, wait_a_month))
 
 
 @pytest.mark.parametrize(
@@ -352,16 +365,18 @@ async def sends_in_finally(ctx):
     [
         (lambda ctx: counted(ctx, call_deliver), ["delivered"]),
         (lambda ctx: in_finally(ctx, call_deliver), ["unlocked"]),
-        (sends_in_finally, ["unlocked"]),
-        (lambda ctx: asyncio.gather(call_deliver(ctx), in_finally(ctx, wait_a_month)), ["unlocked", "delivered"]),
+        (lambda ctx: in_finally(ctx, lambda ctx: asyncio.gather(call_deliver(ctx))), ["unlocked"]),
+        (emits_in_finally, ["delivered"]),
+        (beside_other_cleanup, ["unlocked", "delivered"]),
     ],
 )
-async def test_a_callee_is_cancelled_only_if_cleanup_follows_its_call(part, ledger):
+async def test_a_callee_is_cancelled_only_if_cleanup_follows_its_call(part, ledger, caplog):
     services, handler = served(part)
     async with Engine(services) as engine:
         await end_of(engine, handler)
         await engine.advance("2h")
     assert store.ledger == ledger
+    assert ("keeps running" if "delivered" in ledger else "cancels its call") in caplog.text
 
 
 @pytest.mark.parametrize("replay", ["always", "never"])

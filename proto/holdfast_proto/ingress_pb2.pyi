@@ -937,6 +937,7 @@ class PublishRequest(_message.Message):
     SORTED_DIGEST_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
+    VALUE_DECLARATION_FIELD_NUMBER: _builtins.int
     event: _builtins.str
     key: _builtins.str
     value: _builtins.bytes
@@ -952,6 +953,8 @@ class PublishRequest(_message.Message):
     """see InvokeRequest"""
     declaration: _builtins.str
     """for the subscribers; see declarations.py"""
+    value_declaration: _builtins.str
+    """for the waits; see Value"""
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """for the subscribers"""
@@ -969,10 +972,11 @@ class PublishRequest(_message.Message):
         sorted_digest: _builtins.bytes = ...,
         lacks_codec: _builtins.bool = ...,
         declaration: _builtins.str = ...,
+        value_declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "declaration", b"declaration", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "lacks_codec", b"lacks_codec", "retention_ms", b"retention_ms", "sorted_digest", b"sorted_digest", "token", b"token", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "declaration", b"declaration", "event", b"event", "headers", b"headers", "idempotency_key", b"idempotency_key", "key", b"key", "lacks_codec", b"lacks_codec", "retention_ms", b"retention_ms", "sorted_digest", b"sorted_digest", "token", b"token", "value", b"value", "value_declaration", b"value_declaration"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -76,7 +76,7 @@ class Value(_message.Message):
     DECLARATION_FIELD_NUMBER: _builtins.int
     content: _builtins.bytes
     declaration: _builtins.str
-    """Holdfast extension, for a signal or an answer: its class; see declarations.py"""
+    """Holdfast extension, for a message that a handler waits for: its class; see declarations.py"""
     def __init__(
         self,
         *,
@@ -311,7 +311,7 @@ Global___Future: _TypeAlias = Future  # noqa: Y015
 
 @_typing.final
 class ExpectedValue(_message.Message):
-    """Holdfast extension: the type with which a handler waits for a signal or an awakeable. A node may refuse a client's
+    """Holdfast extension: the type with which a handler waits for a signal, an awakeable or a promise. A node may refuse a
     value that breaks it, so the schema must admit all that the handler would read.
     """
 
@@ -319,10 +319,12 @@ class ExpectedValue(_message.Message):
 
     SIGNAL_ID_FIELD_NUMBER: _builtins.int
     SIGNAL_NAME_FIELD_NUMBER: _builtins.int
+    PROMISE_FIELD_NUMBER: _builtins.int
     JSON_SCHEMA_FIELD_NUMBER: _builtins.int
     ENFORCES_FIELD_NUMBER: _builtins.int
     signal_id: _builtins.int
     signal_name: _builtins.str
+    promise: _builtins.str
     json_schema: _builtins.str
     enforces: _builtins.int
     """a holdfast.endpoint.v1.Payload.Enforced"""
@@ -331,14 +333,15 @@ class ExpectedValue(_message.Message):
         *,
         signal_id: _builtins.int = ...,
         signal_name: _builtins.str = ...,
+        promise: _builtins.str = ...,
         json_schema: _builtins.str = ...,
         enforces: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "promise", b"promise", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforces", b"enforces", "id", b"id", "json_schema", b"json_schema", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["enforces", b"enforces", "id", b"id", "json_schema", b"json_schema", "promise", b"promise", "signal_id", b"signal_id", "signal_name", b"signal_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["signal_id", "signal_name"]  # noqa: Y015
+    _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["signal_id", "signal_name", "promise"]  # noqa: Y015
     _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_id) -> _WhichOneofReturnType_id | None: ...
 
@@ -2046,6 +2049,7 @@ class SetAsideCommandMessage(_message.Message):
 
     WAIT_FIELD_NUMBER: _builtins.int
     SIGNAL_ID_FIELD_NUMBER: _builtins.int
+    PROMISE_READ_FIELD_NUMBER: _builtins.int
     POSITION_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -2053,26 +2057,29 @@ class SetAsideCommandMessage(_message.Message):
     """the completion id of an AwaitEvent"""
     signal_id: _builtins.int
     """of an awakeable"""
+    promise_read: _builtins.int
+    """the completion id of a GetPromise or a PeekPromise"""
     position: _builtins.int
     """how many signals with that name or index precede it in the journal"""
     problem: _builtins.str
     """why it does not fit"""
     name: _builtins.str
-    """the signal's or the event's"""
+    """the signal's, the event's or the promise's"""
     def __init__(
         self,
         *,
         wait: _builtins.int = ...,
         signal_id: _builtins.int = ...,
+        promise_read: _builtins.int = ...,
         position: _builtins.int = ...,
         problem: _builtins.str = ...,
         name: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "signal_id", b"signal_id", "wait", b"wait"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "promise_read", b"promise_read", "signal_id", b"signal_id", "wait", b"wait"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "position", b"position", "problem", b"problem", "signal_id", b"signal_id", "wait", b"wait"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "position", b"position", "problem", b"problem", "promise_read", b"promise_read", "signal_id", b"signal_id", "wait", b"wait"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["wait", "signal_id"]  # noqa: Y015
+    _WhichOneofReturnType_id: _TypeAlias = _typing.Literal["wait", "signal_id", "promise_read"]  # noqa: Y015
     _WhichOneofArgType_id: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_id) -> _WhichOneofReturnType_id | None: ...
 

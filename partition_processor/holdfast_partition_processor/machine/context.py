@@ -14,7 +14,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action, Outcome, Reply, SetTimer, Ship
 from holdfast_partition_processor.model.cluster.history import OUTBOX_COUNTER
-from holdfast_partition_processor.model.cluster.release import EVENTS_FORMAT
+from holdfast_partition_processor.model.cluster.release import DECLARATIONS_FORMAT, EVENTS_FORMAT
 from holdfast_partition_processor.model.command import (
     FORMAT_VERSION,
     DeliverCall,
@@ -33,6 +33,7 @@ from holdfast_partition_processor.model.ids import partition_of_id
 from holdfast_partition_processor.model.limits.gathering import Stamp
 from holdfast_partition_processor.model.tables import Storage
 from holdfast_proto.protocol_pb2 import Notification
+from holdfast_proto.values.declarations import DECLARATION_CHARACTERS_MAX
 
 _STAMP_COUNTER = b"stamps"
 
@@ -131,16 +132,22 @@ class ApplyContext:
         standing_work: int | None = None,
         failed_step: str = "",
         ending: Ending = Ending.UNRECORDED,
+        declaration: str = "",
     ) -> None:
         """Send a result to the caller that ``sink`` names."""
         if sink.notification == RUN_ENDED:
             value = None  # A schedule needs only the failure, if any.
         if is_well_formed(sink):
-            body = completion(sink.completion_id, value, failure)
+            body = completion(sink.completion_id, value, failure, declaration)
             if standing_work is not None or failed_step or ending:
                 notes = Notification(standing_work=standing_work, failed_step=failed_step, ending=ending)
                 body += notes.SerializeToString()
             self.send(InvocationResponse(sink, body, standing_work or 0))
+
+    def declaration_to_store(self, declaration: str) -> str:
+        """Return the declaration of a message's value, or nothing while the previous release would drop it."""
+        is_stored = self.format >= DECLARATIONS_FORMAT and len(declaration) <= DECLARATION_CHARACTERS_MAX
+        return declaration if is_stored else ""
 
     def set_timer(self, due_ms: int, timer: bytes) -> None:
         """Store a timer's row, and request that the leader fires it at ``due_ms``. `tables.timer` builds ``timer``."""

@@ -100,7 +100,9 @@ def _cost(result: SharedResult) -> int:
 
 def _respond(context: ApplyContext, result: SharedResult, recipients: Sequence[Recipient]) -> None:
     for sink, standing_work in recipients:
-        context.respond(sink, result.value, result.failure, standing_work, result.failed_step, result.ending)
+        context.respond(
+            sink, result.value, result.failure, standing_work, result.failed_step, result.ending, result.declaration
+        )
 
 
 def _end_items(context: ApplyContext, result: SharedResult, items: Sequence[Member]) -> None:

@@ -190,6 +190,7 @@ class Promise(msgspec.Struct, frozen=True, array_like=True):
     failure: Failure | None = None
     waiting: tuple[ResponseSink, ...] = ()
     is_for_run: bool = False  # Another handler has completed it, and only the run's journal can show that it was read.
+    declaration: str = ""  # Of the value's class.
 
 
 Recipient = tuple[ResponseSink, int | None]
@@ -206,6 +207,7 @@ class SharedResult(msgspec.Struct, frozen=True, array_like=True):
     items: tuple[Member, ...] = ()  # Instead of recipients, the calls of a failed batch.
     standing_work: int | None = None  # The flags of that batch's run.
     ending: Ending = Ending.UNRECORDED  # The decision behind the failure, if there is one.
+    declaration: str = ""  # Of the class of a promise's value.
 
     @property
     def size(self) -> int:

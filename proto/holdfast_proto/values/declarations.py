@@ -37,7 +37,7 @@ FOR_ANY_READER = ";~"
 UNLISTED_FIELDS = ";*"
 """The classes have too many fields to list, so every member counts as a field without a default."""
 CLASSES_KEYWORD = "x-classes"
-"""In the schema of a wait for a signal or an answer: the digest of each class that it reads, by the class's name."""
+"""In the schema of a wait for a message: the `releases_of` the classes that it reads."""
 FIELDS_CHARACTERS_MAX = 4_096
 """The longest list of fields, which is stored with every input. It holds about 300."""
 DECLARATION_CHARACTERS_MAX = 8_192
@@ -152,6 +152,23 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
         is_for_any_reader=FOR_ANY_READER in marks,
         has_unlisted_fields=UNLISTED_FIELDS in marks or is_earlier,
     )
+
+
+def releases_of(classes: Iterable[Declaration]) -> dict[str, list[str]]:
+    """Return, by the name of each class, what identifies its types. Several classes may have one name."""
+    releases: dict[str, list[str]] = {}
+    for each in classes:
+        releases.setdefault(each.shape, []).append(_release_of(each))
+    return releases
+
+
+def is_other_release(sender: Declaration, releases: Mapping[str, list[str]]) -> bool:
+    """Return whether a message's class has the name of one of its reader's classes, and other types."""
+    return sender.shape in releases and _release_of(sender) not in releases[sender.shape]
+
+
+def _release_of(declaration: Declaration) -> str:
+    return declaration.digest + array_parts(sorted(declaration.arrays))
 
 
 def declaration_in(entry: InputCommandMessage) -> str:

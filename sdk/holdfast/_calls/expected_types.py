@@ -1,4 +1,4 @@
-"""Describes to a node which values a wait for a signal or an awakeable is certain not to read.
+"""Describes to a node which values a wait for a signal, an awakeable or a promise is certain not to read.
 
 The node refuses those in the handler's place, so the description must admit whatever the type would convert or repair.
 """
@@ -14,16 +14,18 @@ from holdfast._values.changes import cached_by_class
 from holdfast._values.pydantic_serde import AdapterSerde, PydanticSerde
 from holdfast.serde import JsonSerde, has_exact_names, schema_text
 from holdfast_proto.endpoint_pb2 import Payload
-from holdfast_proto.values.declarations import CLASSES_KEYWORD
+from holdfast_proto.values.declarations import CLASSES_KEYWORD, releases_of
 
 _SCALARS = ["boolean", "integer", "number", "string"]
 
 
-@cached_by_class
 def expected_of(serde: Any) -> tuple[str, int] | None:
     """Return a JSON schema and its `Payload.enforces`, or None if only the serde can tell what it reads."""
-    if serde.__class__ not in (JsonSerde, PydanticSerde, AdapterSerde):
-        return None
+    return _expected_of(serde) if serde.__class__ in (JsonSerde, PydanticSerde, AdapterSerde) else None
+
+
+@cached_by_class
+def _expected_of(serde: Any) -> tuple[str, int] | None:
     schema, enforces = schema_text(serde), enforced_by((serde,))
     if not schema or "contentEncoding" in schema:  # Bytes may be sent as they are.
         return None
@@ -36,7 +38,7 @@ def expected_of(serde: Any) -> tuple[str, int] | None:
 
 def _with_classes(schema: dict[str, Any], serde: Any) -> str:
     """Let the node recognise a value from another release of one of the classes, which waits instead."""
-    if classes := {each.shape: each.digest for each in classes_read_by(serde)}:
+    if classes := releases_of(classes_read_by(serde)):
         schema[CLASSES_KEYWORD] = classes
     return json.dumps(schema, separators=(",", ":"))
 

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from holdfast_cluster.core.routing.expected_values import UNVERSIONED_MS_MAX, refusal_of_value
+from holdfast_cluster.core.routing.expected_values import refusal_of_value
+from holdfast_partition_processor.invoker.attempt.expected_values import UNVERSIONED_MS_MAX
 from holdfast_partition_processor.machine.invocation.suspension import expected_in
 from holdfast_partition_processor.model.command import NotifySignal
 from holdfast_partition_processor.model.invocation import Status, Waiting

@@ -27,12 +27,13 @@ from holdfast_proto.features import events
 from holdfast_proto.journal.framing import SIZE_ADVICE
 from holdfast_proto.names.namespaces import qualify
 from holdfast_proto.values.bodies import digest_of
+from holdfast_proto.values.declarations import DECLARATION_CHARACTERS_MAX
 
 TOKEN_BYTES_MAX = 64
 
 
 class Event(msgspec.Struct, frozen=True):
-    """An event as a client has sent it. ``headers`` come from `InputHeaders`; ingress.proto explains the last three."""
+    """An event as a client has sent it. ``headers`` come from `InputHeaders`; ingress.proto explains the last four."""
 
     name: str
     key: str
@@ -43,6 +44,7 @@ class Event(msgspec.Struct, frozen=True):
     token: bytes = b""
     sorted_digest: bytes = b""
     lacks_codec: bool = False
+    value_declaration: str = ""
 
     @property
     def is_encoded(self) -> bool:
@@ -97,6 +99,7 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
         token=token,
         caller="" if caller.name == ANONYMOUS else caller.name,
         digest=b"" if event.is_encoded else event.sorted_digest or digest_of(event.value),  # Ciphertexts always differ.
+        declaration=event.value_declaration if len(event.value_declaration) <= DECLARATION_CHARACTERS_MAX else "",
     )
 
 

@@ -47,7 +47,7 @@ def offer_to_watches(context: ApplyContext, topic_id: bytes, position: int, even
     watches = rows.load(context, topic_id).watches
     if not watches:
         return 0
-    cancelled, rest = _sweep(context, topic_id, Sweep(position, replace(event, value=b"", record=None)))
+    cancelled, rest = _sweep(context, topic_id, Sweep(position, replace(event, value=b"", record=None, declaration="")))
     if rest is None:
         return cancelled
     # An event reaches every watch that an earlier one for the same audience does. Only the first sweep is under way.
@@ -100,7 +100,7 @@ def hand_over(context: ApplyContext, wait: c.AwaitEvent, position: int, event: K
     if any(wait.rerun_since):
         advanced = _advance_rerun(context, wait, cursor, advanced, position, event)
     rows.put_cursor(context, wait, cursor, advanced, event.expires_ms)
-    context.respond(wait.sink, event.value, failure=None)
+    context.respond(wait.sink, event.value, failure=None, declaration=event.declaration)
 
 
 def _advance_rerun(

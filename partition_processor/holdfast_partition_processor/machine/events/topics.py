@@ -288,7 +288,10 @@ def _keep(context: ApplyContext, command: c.PublishEvent) -> tuple[int, KeptEven
     position = max(topic.position + 1, position_at(context.now_ms))
     expires_ms = max(topic.expires_ms, t.clamp_time(context.now_ms + max(command.retention_ms, 1)))
     record = records.first_record(context, command)
-    event = KeptEvent(command.value, command.audience, context.index, expires_ms, record=record)
+    declaration = context.declaration_to_store(command.declaration)
+    event = KeptEvent(
+        command.value, command.audience, context.index, expires_ms, record=record, declaration=declaration
+    )
     if record is not None:
         topic = replace(topic, name=command.name, key=command.key)
     context.storage.put(t.EVENTS_KEPT, command.id, position_key(position), event)
@@ -323,7 +326,7 @@ def apply_await(context: ApplyContext, command: c.AwaitEvent) -> None:
         rows.delete_wait(context, known)
     topic = rows.load(context, wait.id)
     if (taken := matching.taken_by(context, wait)) is not None:
-        context.respond(wait.sink, taken.value, failure=None)
+        context.respond(wait.sink, taken.value, failure=None, declaration=taken.declaration)
     elif (missed := matching.missed(context, topic, wait)) is not None:
         if not wait.cancels:
             cursor = rows.cursor_of(context, wait)
@@ -367,9 +370,9 @@ def apply_withdraw(context: ApplyContext, command: c.WithdrawWait) -> None:
         records.remove_unread(context, command.id, position, command.sink.caller)
     if command.value is not None:
         expires_ms = t.clamp_time(context.now_ms + events.RETENTION_MS)
-        position = _keep_for_receiver(
-            context, command, cursor, KeptEvent(command.value, Audience(), context.index, expires_ms)
-        )
+        declaration = context.declaration_to_store(command.declaration)
+        event = KeptEvent(command.value, Audience(), context.index, expires_ms, declaration=declaration)
+        position = _keep_for_receiver(context, command, cursor, event)
     if position is None:
         return
     returned = tuple(sorted((*cursor.returned, position)))

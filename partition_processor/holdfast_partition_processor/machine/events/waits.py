@@ -58,6 +58,7 @@ def publish(
             sink=c.ResponseSink(update.id, number, M.PUBLISH_EVENT_COMPLETION, update.row.incarnation),
             caller=update.row.target.service,
             started_for=owners.passed_on(context, update.row),
+            declaration=context.declaration_to_store(message.value.declaration),
         )
     )
 
@@ -200,7 +201,7 @@ def origin_after_reset(context: ApplyContext, old: Invocation, was_undone: bool)
 
 
 def give_back(
-    context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, value: bytes, received_ms: int
+    context: ApplyContext, row: Invocation, message: pb.AwaitEventCommandMessage, value: pb.Value, received_ms: int
 ) -> None:
     """Let the next wait get the event that a wait had received which a reset drops."""
     receiver, sink = receiver_of(row, cancels=False), _sink(row, message.result_completion_id)
@@ -209,7 +210,8 @@ def give_back(
             id=_topic(row, message.event, message.key),
             receiver=receiver,
             sink=sink,
-            value=value,
+            value=value.content,
+            declaration=context.declaration_to_store(value.declaration),
             received_ms=received_ms,
             namespace=namespace_of(row.target.service),
         )

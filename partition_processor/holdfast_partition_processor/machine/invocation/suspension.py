@@ -28,6 +28,7 @@ from holdfast_partition_processor.machine.journal.notification import (
     completion_key,
     is_completion,
     named_signal_key,
+    promise_key,
     signal_key,
 )
 from holdfast_partition_processor.model import tables as t
@@ -97,13 +98,14 @@ def expected_in(node: pb.FutureLevel | pb.Future) -> tuple[Expected, ...]:
     """Return the types with which a handler waits, or none if they exceed their limit."""
     if sum(each.ByteSize() for each in node.expected) > EXPECTED_BYTES_MAX:
         return ()
-    return tuple(
-        Expected(
-            named_signal_key(each.signal_name) if each.HasField("signal_name") else signal_key(each.signal_id),
-            each.json_schema,
-            each.enforces,
-        )
-        for each in node.expected
+    return tuple(Expected(_expected_key(each), each.json_schema, each.enforces) for each in node.expected)
+
+
+def _expected_key(expected: pb.ExpectedValue) -> bytes:
+    if expected.HasField("promise"):
+        return promise_key(expected.promise)
+    return (
+        named_signal_key(expected.signal_name) if expected.HasField("signal_name") else signal_key(expected.signal_id)
     )
 
 

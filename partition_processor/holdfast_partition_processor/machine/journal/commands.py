@@ -103,10 +103,11 @@ def _complete(
     message: Any,
     value: bytes | None = None,
     failure: Failure | None = None,
+    declaration: str = "",
 ) -> None:
     """Append the completion of the command ``message``, whose message type is ``code``."""
     number = message.result_completion_id
-    update.complete(context, completion_of(code), number, completion(number, value, failure))
+    update.complete(context, completion_of(code), number, completion(number, value, failure, declaration))
 
 
 def _sink(update: InvocationUpdate, code: int, message: Any) -> ResponseSink:
@@ -211,17 +212,19 @@ def _trim_list(context: ApplyContext, update: InvocationUpdate, message: pb.Trim
 
 
 def _get_promise(context: ApplyContext, update: InvocationUpdate, message: pb.GetPromiseCommandMessage) -> None:
+    set_aside.note_promise_read(context, update, message.result_completion_id)
     promise = promises.read(context, update, message.key)
     if promises.is_completed(promise):
         promises.note_waiter(context, update, message.key, promise)
-        _complete(context, update, M.GET_PROMISE, message=message, value=promise.value, failure=promise.failure)
+        _complete(context, update, M.GET_PROMISE, message, promise.value, promise.failure, promise.declaration)
     else:
         promises.subscribe(context, update, message.key, promise, _sink(update, M.GET_PROMISE, message))
 
 
 def _peek_promise(context: ApplyContext, update: InvocationUpdate, message: pb.PeekPromiseCommandMessage) -> None:
+    set_aside.note_promise_read(context, update, message.result_completion_id)
     promise = promises.read(context, update, message.key)
-    _complete(context, update, M.PEEK_PROMISE, message=message, value=promise.value, failure=promise.failure)
+    _complete(context, update, M.PEEK_PROMISE, message, promise.value, promise.failure, promise.declaration)
 
 
 def complete_promise(
@@ -232,7 +235,8 @@ def complete_promise(
     if message.WhichOneof("completion") == "completion_failure":
         result = Promise(failure=failure_of(message.completion_failure))
     else:
-        result = Promise(value=message.completion_value.content)
+        value = message.completion_value
+        result = Promise(value=value.content, declaration=context.declaration_to_store(value.declaration))
     retention_ms = None if frame.resolved is None else frame.resolved.completion_retention_ms
     refusal = promises.complete(context, update, message.key, result, retention_ms)
     _complete(context, update, M.COMPLETE_PROMISE, message, failure=refusal)

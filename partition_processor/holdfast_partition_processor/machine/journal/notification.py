@@ -49,12 +49,15 @@ def failure_message(failure: Failure) -> pb.Failure:
     return pb.Failure(code=code, message=failure.message, metadata=metadata)
 
 
-def completion(completion_id: int, value: bytes | None, failure: Failure | None) -> bytes:
+def completion(completion_id: int, value: bytes | None, failure: Failure | None, declaration: str = "") -> bytes:
     """Return the body of a completion. With neither a value nor a failure, the result is void."""
     if failure is not None:
         return pb.Notification(completion_id=completion_id, failure=failure_message(failure)).SerializeToString()
     if value is None:
         return _ID_TAG + varint(completion_id) + _VOID
+    if declaration:
+        declared = pb.Value(content=value, declaration=declaration)
+        return pb.Notification(completion_id=completion_id, value=declared).SerializeToString()
     return value_completion_prefix(completion_id, len(value)) + value
 
 
@@ -125,6 +128,11 @@ _NAMED = b"named "
 
 def named_signal_key(name: str) -> bytes:
     return _NAMED + name.encode()
+
+
+def promise_key(name: str) -> bytes:
+    """Return the key of an `Expected` value of a promise. No notification has it."""
+    return b"promise " + name.encode()
 
 
 def name_of_signal(key: bytes) -> str | None:

@@ -12,6 +12,8 @@ otherwise                                 Its result is kept as long as a run's 
 
 Terms are only read while a key has no run, so starting one costs nothing.
 
+A value that the run can't read is set aside, and its promise is pending again; see `invocation.set_aside`.
+
 A result is also listed if the run ends without having read it, unless the run has set it or another handler awaited it.
 """
 
@@ -27,7 +29,11 @@ from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import PROMISE_TERMS_FORMAT, UNCONSUMED_MESSAGES_FORMAT
+from holdfast_partition_processor.model.cluster.release import (
+    PROMISE_TERMS_FORMAT,
+    SET_ASIDE_FORMAT,
+    UNCONSUMED_MESSAGES_FORMAT,
+)
 from holdfast_partition_processor.model.command import Failure, HandlerType, InvokedBy, ResponseSink, Target
 from holdfast_partition_processor.model.ids import workflow_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
@@ -100,15 +106,16 @@ def complete(
         run_id = workflow_id(workflow, key)
         result = replace(result, is_for_run=all(sink.caller == run_id for sink in promise.waiting))
     context.storage.put(t.PROMISES, update.object, name.encode(), result)
-    _send(context, promise, result.value, result.failure)
+    _send(context, promise, result)
     return None
 
 
-def _send(context: ApplyContext, promise: Promise, value: bytes | None, failure: Failure | None) -> None:
+def _send(context: ApplyContext, promise: Promise, result: Promise) -> None:
     """Send a result to those that wait for a promise, if it is pending. They are all in the promise's partition."""
     if promise.waiting and not is_completed(promise):
         recipients = [(sink, None) for sink in promise.waiting]
-        shared_results.send(context, promise.waiting[0].caller, t.SharedResult(value, failure), recipients)
+        shared = t.SharedResult(result.value, result.failure, declaration=result.declaration)
+        shared_results.send(context, promise.waiting[0].caller, shared, recipients)
 
 
 def note_waiter(context: ApplyContext, update: InvocationUpdate, name: str, completed: Promise) -> None:
@@ -131,16 +138,20 @@ def record_unread(context: ApplyContext, run: Invocation, name: str, result: Pro
     _record(context, run, name, result, identity=_identity(run, name.encode()), why=why)
 
 
-def reopen(context: ApplyContext, update: InvocationUpdate, name: str) -> None:
-    """Make a promise pending again, because a reset has dropped the command that completed it."""
-    if is_completed(read(context, update, name)):
+def reopen(context: ApplyContext, update: InvocationUpdate, name: str, value: bytes) -> None:
+    """Make a promise pending again, because ``value`` was set aside, or a reset has dropped the command that gave it.
+
+    A correction that has replaced the value stays. The value of a rejection is empty.
+    """
+    promise = read(context, update, name)
+    if is_completed(promise) and (context.format < SET_ASIDE_FORMAT or (promise.value or b"") == value):
         context.storage.delete(t.PROMISES, update.object, name.encode())
 
 
 def restore(context: ApplyContext, group: bytes, name: bytes, completed: Promise) -> None:
     """Put back a completed promise of a run that is reset after its key's retention."""
     current = context.storage.get(t.PROMISES, group, name) or _PENDING
-    _send(context, current, completed.value, completed.failure)
+    _send(context, current, completed)
     context.storage.put(t.PROMISES, group, name, completed)
 
 
@@ -148,7 +159,7 @@ def delete_all(context: ApplyContext, run: InvocationUpdate) -> None:
     """Delete the promises of a run that has ended. Handlers that wait for one fail, rather than wait for ever."""
     workflow, key = run.row.target.service, run.row.target.key or ""
     for sub, promise in list(context.storage.scan(t.PROMISES, run.object)):
-        _send(context, promise, value=None, failure=WORKFLOW_PURGED)
+        _send(context, promise, Promise(failure=WORKFLOW_PURGED))
         if context.format < PROMISE_TERMS_FORMAT:
             continue
         if any(sink.caller == run.id for sink in promise.waiting):

@@ -343,7 +343,7 @@ def _roll_back(context: ApplyContext, old: InvocationUpdate, plan: ResetPlan) ->
             context.storage.put(t.STATE, old.object, name, content)
     for command in plan.run.with_code(M.COMPLETE_PROMISE):
         if command.index >= plan.cut and plan.run.has_succeeded(command):
-            promises.reopen(context, old, command.message.key)
+            promises.reopen(context, old, command.message.key, command.message.completion_value.content)
 
 
 def _cancel_dropped_calls(context: ApplyContext, plan: ResetPlan) -> None:
@@ -370,7 +370,7 @@ def _give_back_events(context: ApplyContext, plan: ResetPlan) -> None:
             if result is not None and result.message.HasField("value"):
                 # After undone work this needs force, and waits skip whatever is older than the reset.
                 received_ms = context.now_ms if was_undone else result.frame.appended_ms
-                waits.give_back(context, run.row, wait.message, result.message.value.content, received_ms)
+                waits.give_back(context, run.row, wait.message, result.message.value, received_ms)
 
 
 def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan, rules: c.CalleeRules) -> None:

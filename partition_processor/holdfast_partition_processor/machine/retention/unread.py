@@ -67,14 +67,15 @@ def signals_in(storage: t.TableReader, sub: bytes) -> Iterator[tuple[int, pb.Not
                 yield int.from_bytes(key, "big"), signal, frame.appended_ms
 
 
+def _set_aside_in(storage: t.TableReader, sub: bytes) -> Iterator[pb.SetAsideCommandMessage]:
+    for _, frame in storage.scan(t.JOURNAL, sub):
+        if HEADER.unpack_from(frame.raw)[0] == MessageType.SET_ASIDE:
+            yield pb.SetAsideCommandMessage.FromString(frame.raw[HEADER_BYTES:])
+
+
 def counting_answers(storage: t.TableReader, sub: bytes) -> dict[int, tuple[int, pb.Notification, int]]:
     """Return, by awakeable, the first answer in a journal that was not set aside, as `signals_in` yields it."""
-    commands = (frame.raw for _, frame in storage.scan(t.JOURNAL, sub))
-    to_skip = Counter(
-        pb.SetAsideCommandMessage.FromString(raw[HEADER_BYTES:]).signal_id
-        for raw in commands
-        if HEADER.unpack_from(raw)[0] == MessageType.SET_ASIDE
-    )
+    to_skip = Counter(each.signal_id for each in _set_aside_in(storage, sub))
     found: dict[int, tuple[int, pb.Notification, int]] = {}
     for index, signal, at_ms in signals_in(storage, sub):
         if signal.signal_id >= SIGNAL_FIRST_AWAKEABLE:
@@ -140,6 +141,7 @@ def promises_at_end(context: ApplyContext, run: InvocationUpdate, has_failed: bo
 def _read_promises(context: ApplyContext, run: InvocationUpdate, report: ep.Checkpoint) -> Iterator[str]:
     """Yield the names of the promises whose results the journal has, except where the handler has not noticed them."""
     ignored = set(report.unread_promises)
+    ignored.update(each.promise_read for each in _set_aside_in(context.storage, run.sub))
     for _, frame in context.storage.scan(t.JOURNAL, run.sub):
         if (kind := _PROMISE_READS.get(HEADER.unpack_from(frame.raw)[0])) is None:
             continue

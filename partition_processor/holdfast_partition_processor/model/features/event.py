@@ -99,6 +99,7 @@ class KeptEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_ms: int  # Never before that of an earlier event of the topic.
     repeated: tuple[int, int] = (0, 0)  # The time and index at which it was last published again.
     record: EventRecord | None = None  # None in a receiver's copy, and before `EVENT_RECORDS_FORMAT`.
+    declaration: str = ""  # Of the value's class.
 
 
 class LatestEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):

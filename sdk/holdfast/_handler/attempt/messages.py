@@ -1,4 +1,4 @@
-"""Reads the signals, answers and events that a handler waits for, and decides about those that it can't read.
+"""Reads the signals, answers, events and promises that a handler waits for, and decides about those it can't read.
 
 A value of the wrong type is its sender's mistake, so it is *set aside*: a command records that, the node lists the
 message, and the wait goes on. A replay takes the decision from the journal. Otherwise a release that changes the type
@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from holdfast._calls.declaration import classes_read_by, declaration_of_class
+from holdfast._calls.declaration import classes_read_by, declaration_of_message
 from holdfast._calls.expected_types import expected_of
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.fit import OTHER_CODE, loss_of
@@ -31,8 +31,9 @@ from holdfast.errors import AttemptStopped, TerminalError
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.mistyped_messages import PROBLEM_CHARACTERS_MAX
-from holdfast_proto.journal.framing import MessageType
-from holdfast_proto.values.declarations import Declaration, parse_declaration
+from holdfast_proto.journal.framing import CODEC_MARK, MessageType
+from holdfast_proto.values.declarations import Declaration, is_other_release, parse_declaration, releases_of
+from holdfast_proto.values.readings import PROMISE
 
 logger = SdkLogger()
 AWAKEABLE = "awakeable"
@@ -45,9 +46,9 @@ class MessageReader:
     __slots__ = (
         "_created_after",
         "_error",
-        "_event",
         "_invocation",
         "_journal",
+        "_name",
         "_serde",
         "_source",
         "_value",
@@ -55,15 +56,15 @@ class MessageReader:
     )
 
     def __init__(
-        self, invocation: Invocation, journal: Journal, serde: Serde[Any], *, source: str, what: str, event: str = ""
+        self, invocation: Invocation, journal: Journal, serde: Serde[Any], *, source: str, what: str, name: str = ""
     ) -> None:
-        """``source`` is as in `stable`. ``what`` describes the message for errors, and ``event`` is an event's name."""
+        """``source`` is as in `stable`. ``what`` describes the message, and ``name`` is an event's or a promise's."""
         self._invocation = invocation
         self._journal = journal
         self._serde = serde
         self._source = source
         self._what = what
-        self._event = event
+        self._name = name
         self._created_after = journal.position
         self._value: Any = None
         self._error: Exception | None = None
@@ -78,7 +79,7 @@ class MessageReader:
         if sent.HasField("failure"):
             return True
         misfit = self._read(sent)
-        if sent.value.declaration and self._must_wait(sent, position, misfit):
+        if self._must_wait(sent, position, misfit):
             return False
         if self._journal.rules < SET_ASIDE_RULES:
             if misfit is not None:
@@ -96,6 +97,11 @@ class MessageReader:
                 wait_again()
         return False
 
+    def waits_for_other_code(self, sent: pb.Notification) -> bool:
+        """Apply only the rule for other releases, for a reader that sets nothing aside."""
+        is_foreign = _other_release(self._serde, parse_declaration(sent.value.declaration)) is not None
+        return is_foreign and self._must_wait(sent, 0, self._read(sent))
+
     def decode(self, _: pb.Notification) -> Any:
         if self._error is not None:
             try:
@@ -107,7 +113,8 @@ class MessageReader:
 
     def _read(self, sent: pb.Notification) -> Exception | None:
         """Return the error if the value does not fit. Keep the value, or any other error, for `decode`."""
-        serde = stable(self._journal, self._source, sent.signal_id or None, self._serde)
+        place = "" if self._source.startswith(PROMISE) else sent.signal_id or None  # A promise has only one value.
+        serde = stable(self._journal, self._source, place, self._serde)
         self._value = self._error = None
         try:
             if self._journal.rules >= LOSSLESS_RULES:
@@ -120,18 +127,27 @@ class MessageReader:
         return None
 
     def _must_wait(self, sent: pb.Notification, position: int, misfit: Exception | None) -> bool:
-        """End the attempt if another release of the reader's class has sent a value that this one can't take."""
-        journal, sender = self._journal, parse_declaration(sent.value.declaration)
-        own = _other_release(self._serde, sender)
-        if own is None or self._error is not None:
+        """End the attempt if the value is no mistake of its sender, and this code can't take it."""
+        journal = self._journal
+        if (problem := self._need_of_other_code(sent.value, misfit)) is None:
             return False
         if journal.commands_left and (journal.rules < FIT_RULES or self._was_set_aside(sent, position)):
             return False  # An earlier attempt has decided.
-        problem = None if misfit is None else f"it does not fit {type_name(self._serde)}: {misfit}"
-        problem = problem or loss_of(sender, own, self._invocation.retired_fields, sent.value.content, self._value)
-        if problem and journal.failure is None:
+        if journal.failure is None:
             journal.stop_with(ValueMustWait(ForeignValue(f"{self._what}: {problem}. {OTHER_CODE}")))
-        return bool(problem)
+        return True
+
+    def _need_of_other_code(self, sent: pb.Value, misfit: Exception | None) -> str | None:
+        if misfit is not None and sent.content.startswith(CODEC_MARK):
+            return "it was encoded with a codec, but this app has none"
+        if not sent.declaration or self._error is not None:
+            return None
+        sender = parse_declaration(sent.declaration)
+        if (own := _other_release(self._serde, sender)) is None:
+            return None
+        if misfit is not None:
+            return f"it does not fit {type_name(self._serde)}: {misfit}"
+        return loss_of(sender, own, self._invocation.retired_fields, sent.content, self._value)
 
     def _was_set_aside(self, sent: pb.Notification, position: int) -> bool:
         with suppress(AttemptStopped), _issuing(self._journal):  # As in `accepts`.
@@ -139,8 +155,10 @@ class MessageReader:
         return False
 
     def _command_for(self, sent: pb.Notification, position: int) -> pb.SetAsideCommandMessage:
-        command = pb.SetAsideCommandMessage(name=self._event or sent.signal_name, position=position)
-        if sent.HasField("completion_id"):
+        command = pb.SetAsideCommandMessage(name=self._name or sent.signal_name, position=position)
+        if self._source.startswith(PROMISE):
+            command.promise_read = sent.completion_id
+        elif sent.HasField("completion_id"):
             command.wait = sent.completion_id
         elif sent.HasField("signal_id"):
             command.signal_id = sent.signal_id
@@ -171,16 +189,15 @@ class MessageReader:
         return error
 
 
-def declared(content: bytes, value: Any) -> pb.Value:
-    """Return the encoded ``value`` of a signal or an answer, with the declaration of its class."""
-    return pb.Value(content=content, declaration=declaration_of_class(type(value)))
+def declared(content: bytes, value: Any, serde: Serde[Any] | None = None) -> pb.Value:
+    """Return the encoded ``value`` of a message, with the declaration of its class."""
+    return pb.Value(content=content, declaration=declaration_of_message(value, serde))
 
 
 def _other_release(serde: Serde[Any], sender: Declaration) -> Declaration | None:
     """Return the declaration of the reader's class that has the name of the sender's, if it has other types."""
     namesakes = [own for own in classes_read_by(serde) if own.shape == sender.shape]
-    is_own = any((own.digest, own.arrays) == (sender.digest, sender.arrays) for own in namesakes)
-    return None if is_own else next(iter(namesakes), None)
+    return namesakes[0] if is_other_release(sender, releases_of(namesakes)) else None
 
 
 def _is_next(command: pb.SetAsideCommandMessage, journal: Journal) -> bool:
@@ -189,7 +206,8 @@ def _is_next(command: pb.SetAsideCommandMessage, journal: Journal) -> bool:
     if code != MessageType.SET_ASIDE:
         return False
     recorded = pb.SetAsideCommandMessage.FromString(body)
-    return all(getattr(recorded, each) == getattr(command, each) for each in ("wait", "signal_id", "name", "position"))
+    fields = ("wait", "signal_id", "promise_read", "name", "position")
+    return all(getattr(recorded, each) == getattr(command, each) for each in fields)
 
 
 @contextmanager

@@ -24,7 +24,7 @@ import msgspec
 
 from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import Invocation
-from holdfast._handler.attempt.messages import MessageReader
+from holdfast._handler.attempt.messages import MessageReader, declared
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.features.batches import Batch
 from holdfast._handler.journal.journal import Journal
@@ -76,7 +76,7 @@ class Events:
         message = pb.PublishEventCommandMessage(
             event=event.event.name,
             key=event.key,
-            value=pb.Value(content=content),
+            value=declared(content, value, event.event.serde),
             headers=headers,
             idempotency_key=idempotency_key,
             retention_ms=event.event.retention_ms,
@@ -109,7 +109,7 @@ class Events:
             raise TerminalError(problem, code=events.TOO_MANY)
         source, what = f"event {message.event} {message.key}", f"the event {event}"
         reader = MessageReader(
-            self._invocation, self._journal, event.event.serde, source=source, what=what, event=message.event
+            self._invocation, self._journal, event.event.serde, source=source, what=what, name=message.event
         )
         future: SignalFuture[Any]
         if isinstance(self._runner, ThreadRunner):

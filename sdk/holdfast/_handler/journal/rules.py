@@ -93,7 +93,7 @@ VALIDATION_RULES = 6
 CODED_ERROR_RULES = 6
 """A codec also encodes the messages of errors; see `attempt.coded_errors`."""
 SET_ASIDE_RULES = 6
-"""A signal, an answer or an event that does not fit its type is set aside, and raises nothing; see `messages`."""
+"""A signal, an answer, an event or a promise's value that does not fit its type is set aside; see `messages`."""
 LOSSLESS_RULES = 6
 """Keys and time zones survive; see `_values.notes`. What else an open type converts is recorded or refused."""
 FIT_RULES = 6

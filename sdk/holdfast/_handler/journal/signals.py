@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from itertools import chain
 
 import msgspec
 
@@ -31,8 +30,8 @@ from holdfast_proto.journal.framing import SIGNAL_CANCEL, MessageType, encode_fr
 
 SignalIds = tuple[tuple[int, ...], tuple[str, ...]]
 """The indexes of awakeables, and the names of signals."""
-_Expectations = tuple[tuple[int | str, ExpectedType], ...]
-"""The types with which the handler waits, each with the index of its awakeable or the name of its signal."""
+_Expectations = tuple[tuple[str, int | str, ExpectedType], ...]
+"""The types with which the handler waits, each after the field and the value of the id in its `ExpectedValue`."""
 _EXPECTED_FRAMING_BYTES = 16
 
 
@@ -161,6 +160,7 @@ class Signals:
         "_is_lazy",
         "_named",
         "_named_count",
+        "_open_promises",
         "_promises",
         "_read_answers",
         "_reported",
@@ -185,6 +185,7 @@ class Signals:
         self._update_waiter: UpdateWaiter | None = None
         self._promises: dict[int, AnswerWaiter] = {}
         """The waits for promises, by completion id."""
+        self._open_promises: dict[int, str] = {}  # The names of those whose types the node is told.
         self.waiters_created = 0
         """The number of awakeables and waits for signals so far. They have no commands."""
 
@@ -242,9 +243,17 @@ class Signals:
         self._update_waiter = waiter
         return self._updates
 
-    def watch_promise(self, completion_id: int, waiter: AnswerWaiter) -> None:
-        """Tell the node in the end if the handler has not read the result of this wait for a promise."""
+    def watch_promise(self, completion_id: int, waiter: AnswerWaiter, name: str | None) -> None:
+        """Tell the node in the end if the handler has not read the result of this wait for a promise.
+
+        Given the promise's ``name``, also tell it the type of the wait, until `end_promise_wait`.
+        """
         self._promises[completion_id] = waiter
+        if name is not None:
+            self._open_promises[completion_id] = name
+
+    def end_promise_wait(self, completion_id: int) -> None:
+        self._open_promises.pop(completion_id, None)
 
     def _of_name(self, name: str) -> NamedSignals:
         named = self._named.get(name)
@@ -270,19 +279,24 @@ class Signals:
 
     def _expectations(self, awaited: SignalIds) -> _Expectations:
         """Return the types of these waits, as far as they are known and fit into `EXPECTED_BYTES_MAX`."""
-        found: list[tuple[int | str, ExpectedType]] = []
+        found: list[tuple[str, int | str, ExpectedType]] = []
         room = EXPECTED_BYTES_MAX
-        for key in chain[int | str](*awaited):
-            if isinstance(key, int):
-                expected, size = self._awakeables[key].reader.expected, _EXPECTED_FRAMING_BYTES
-            else:
-                named, size = self._asked.get(key), _EXPECTED_FRAMING_BYTES + len(key.encode())
-                expected = None if named is None else named.expected()
+        for field, key, expected in self._types_of(awaited):
             if expected is not None:
+                size = _EXPECTED_FRAMING_BYTES + (len(key.encode()) if isinstance(key, str) else 0)
                 if (room := room - size - len(expected.json_schema)) < 0:
                     break
-                found.append((key, expected))
+                found.append((field, key, expected))
         return tuple(found)
+
+    def _types_of(self, awaited: SignalIds) -> Iterator[tuple[str, int | str, ExpectedType | None]]:
+        for index in awaited[0]:
+            yield "signal_id", index, self._awakeables[index].reader.expected
+        for name in awaited[1]:
+            yield "signal_name", name, self._asked[name].expected() if name in self._asked else None
+        for number, name in self._open_promises.items():
+            if (waiter := self._promises[number]).awaited:
+                yield "promise", name, waiter.reader.expected
 
     def suspension(self, completions: Iterable[int]) -> pb.SuspensionMessage:
         """Build the message that lets these completions, the awaited signals or a cancellation wake the handler."""
@@ -298,7 +312,7 @@ class Signals:
     def take_report(self) -> list[bytes]:
         """Return the frame that lists the awaited signals and their types, unless the node knows them."""
         awaited = self.awaited_ids()
-        expected = self._expectations(awaited) if any(awaited) else ()
+        expected = self._expectations(awaited) if any(awaited) or self._open_promises else ()
         report = awaited, expected, self._named_count if expected else 0
         if report == self._reported:
             return []
@@ -334,11 +348,10 @@ class Signals:
 
 
 def _as_messages(expectations: _Expectations) -> Iterator[pb.ExpectedValue]:
-    for key, (schema, enforces) in expectations:
-        if isinstance(key, int):
-            yield pb.ExpectedValue(signal_id=key, json_schema=schema, enforces=enforces)
-        else:
-            yield pb.ExpectedValue(signal_name=key, json_schema=schema, enforces=enforces)
+    for field, key, (schema, enforces) in expectations:
+        message = pb.ExpectedValue(json_schema=schema, enforces=enforces)
+        setattr(message, field, key)
+        yield message
 
 
 @lru_cache(maxsize=64)

@@ -58,7 +58,6 @@ class AnswerWaiter(Waiter, Protocol):
     noticed: bool
     """Whether the handler has awaited or inspected it since it was completed."""
     reader: Reader
-    """Only an awakeable has one."""
 
     def done(self) -> bool: ...
 

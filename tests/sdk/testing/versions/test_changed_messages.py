@@ -1,10 +1,10 @@
-"""A signal or an answer from another release of its reader's class is read without loss, or the run waits."""
+"""A signal, an answer or an event from another release of its reader's class is read without loss, or the run waits."""
 
 from dataclasses import make_dataclass
 
 import pytest
 
-from holdfast import Context, IngressError, Service
+from holdfast import Context, Event, IngressError, Service
 from holdfast.testing import Engine
 from tests.sdk.testing.signals.test_mistyped import Shop, handlers
 from tests.sdk.testing.versions.test_ways_of_sending import CHANGES
@@ -14,9 +14,11 @@ async def send(engine, shop, relay, how, sender, value):
     """Send a value before the handler waits for it."""
     run = await engine.send_by_name("shop", "wait", {"how": how, "delay": 60})
     await engine.settle()
-    target = run.id if how == "signal" else shop.ids[-1]
+    target = shop.ids[-1] if how == "answer" else run.id
     if sender == "handler":
         await engine.call(relay, how, target)
+    elif how == "event":
+        await engine.publish(Event("decided", type(value))["k"], value)
     else:
         await (engine.signal(target, "decision", value) if how == "signal" else engine.resolve_awakeable(target, value))
     await engine.advance("2h")
@@ -25,15 +27,17 @@ async def send(engine, shop, relay, how, sender, value):
 
 @handlers
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-@pytest.mark.parametrize(
-    ("how", "sender"), [("signal", "client"), ("signal", "handler"), ("answer", "client"), ("answer", "handler")]
-)
+@pytest.mark.parametrize("sender", ["client", "handler"])
+@pytest.mark.parametrize("how", ["signal", "answer", "event"])
 async def test_a_message_is_read_without_loss_or_waits_for_code_that_fits(how, sender, change, is_async):
     shop, web, value = Shop(change.reader, is_async), Service("web"), change.value
 
     @web.handler
     async def relay(ctx: Context, how: str, target: str) -> None:
-        _ = ctx.send_signal(target, "decision", value) if how == "signal" else ctx.resolve_awakeable(target, value)
+        if how == "event":
+            await ctx.publish(Event("decided", type(value))["k"], value)
+        else:
+            _ = ctx.send_signal(target, "decision", value) if how == "signal" else ctx.resolve_awakeable(target, value)
 
     async with Engine([shop.service, web]) as engine:
         run = await send(engine, shop, relay, how, sender, value)
@@ -60,3 +64,25 @@ async def test_a_waiting_run_refuses_a_mistake_in_its_own_class_but_not_another_
         await engine.signal(run.id, "decision", change.value)
         await engine.deploy([Shop(type(change.value)).service], take_over=True)
         assert await run.result() == repr(change.value)
+
+
+async def test_a_kept_event_has_its_declaration_also_after_a_reset():
+    change = CHANGES["renamed field"]
+    shop, value = Shop(type(change.value)), change.value
+    async with Engine([shop.service]) as engine:
+        run = await shop.start(engine, "event")
+        await shop.send(value)
+        await engine.settle()
+        await engine.kill(run.id)
+        await engine.deploy([Shop(change.reader).service], take_over=True)
+        await engine.reset(run.id, from_step=1, force=True)
+        await engine.advance("2h")
+        assert "`rebate`" in (await engine.status(run.id)).last_failure
+
+
+async def test_a_list_of_records_from_another_release_waits():
+    change = CHANGES["renamed field"]
+    shop = Shop(list[change.reader])
+    async with Engine([shop.service]) as engine:
+        run = await send(engine, shop, None, "signal", "client", [change.value])
+        assert "`rebate`" in (await engine.status(run.id)).last_failure

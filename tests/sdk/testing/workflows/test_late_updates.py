@@ -1,13 +1,16 @@
 """An update meets its validator as soon as the updates before it have ended, and again at its turn."""
 
+from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
 from holdfast import TerminalError, Workflow, WorkflowContext
+from holdfast._handler.features.updates.latest_variables import Latest, decode_latest, encode_latest
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
+from tests.sdk.testing.workflows.test_updates import Compressed
 
 
 @dataclass
@@ -218,3 +221,132 @@ async def test_under_earlier_rules_a_late_update_waits(main: Any, monkeypatch: p
         for _ in range(2):
             await engine.call(loan.approve["k"], "ann", timeout=None)
         assert await run.result(timeout=None) == ["ann", "ann"]
+
+
+def with_notes(loan: Loan) -> Any:
+    """Add an update that has no validator, and so waits for the next stage."""
+
+    @loan.workflow.update
+    def note(ctx: WorkflowContext, review: Any) -> None:
+        pass
+
+    return note
+
+
+@both_kinds
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_a_second_click_behind_a_waiting_update_does_not_count_for_the_next_stage(main: Any, replay: Any) -> None:
+    loan = Loan(main)
+    note = with_notes(loan)
+    async with Engine([loan.workflow], replay=replay) as engine:
+        run = await engine.send(loan.run["k"], DAY)
+        await engine.call(loan.approve["k"], "ann")
+        noted = await engine.send(note["k"])
+        await engine.advance("1h")
+        click = await engine.send(loan.approve["k"], "ann")
+        assert await code_of(click.result(timeout=None)) == 400
+        await noted.result()
+        unvalidated = Loan(main, validator=None)
+        with_notes(unvalidated)
+        await engine.deploy([unvalidated.workflow], take_over=True)
+        await engine.call(loan.approve["k"], "bob")
+        assert await run.result(timeout=None) == ["ann", "bob"]
+
+
+@both_kinds
+async def test_a_click_behind_two_updates_is_judged_although_the_next_stage_opens_at_once(main: Any) -> None:
+    loan = Loan(main)
+    note = with_notes(loan)
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"], 0)
+        await engine.send(loan.slowly["k"], "ann")
+        await engine.send(note["k"])
+        assert await code_of(engine.call(loan.approve["k"], "ann", timeout=None)) == 400
+        await engine.call(loan.approve["k"], "bob")
+        assert await run.result() == ["ann", "bob"]
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_an_update_that_needs_the_one_before_it_gets_its_turn(replay: Any) -> None:
+    async def main(ctx: WorkflowContext) -> list[str]:
+        review = Review()
+        await ctx.handle_updates(review, timeout="1m")
+        await ctx.sleep("1d")
+        await ctx.handle_updates(review, until=lambda: len(review.by) == 2)
+        return review.by
+
+    loan = Loan(main, lambda review, who: who == "ann" or "ann" in review.by)
+    async with Engine([loan.workflow], replay=replay) as engine:
+        run = await engine.send(loan.run["k"])
+        await engine.advance("1h")
+        for who in ("ann", "bob"):
+            await engine.send(loan.approve["k"], who)
+        assert await run.result(timeout=None) == ["ann", "bob"]
+
+
+async def test_what_a_validator_changes_behind_a_waiting_update_is_discarded() -> None:
+    def changing(review: Review, who: str) -> bool:
+        review.by.append("validator")
+        return who == "ann"
+
+    loan = Loan(tranches, changing)
+    note = with_notes(loan)
+    async with Engine([loan.workflow], replay="never") as engine:
+        run = await engine.send(loan.run["k"], DAY)
+        await engine.call(loan.approve["k"], "ann")
+        await engine.send(note["k"])
+        assert await code_of(engine.call(loan.approve["k"], "eve", timeout=None)) == 400
+        await engine.call(loan.approve["k"], "ann")
+        assert await run.result(timeout=None) == ["ann", "ann"]
+
+
+async def checkpointed(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:
+    if pauses:
+        await ctx.sleep("1d")
+        await ctx.checkpoint(approvers, pauses - 1)
+    review = Review()
+    await ctx.handle_updates(review, until=lambda: review.by)
+    return approvers + review.by if approvers else await ctx.checkpoint(review.by, 2)
+
+
+def checkpointed_blocking(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:
+    if pauses:
+        ctx.sleep("1d").result()
+        ctx.checkpoint(approvers, pauses - 1).result()
+    review = Review()
+    ctx.handle_updates(review, until=lambda: review.by).result()
+    return approvers + review.by if approvers else ctx.checkpoint(review.by, 2).result()
+
+
+@pytest.mark.parametrize("main", [checkpointed, checkpointed_blocking])
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize("codec", [None, Compressed()], ids=["plain", "codec"])
+async def test_a_second_click_is_refused_after_checkpoints(main: Any, replay: Any, codec: Any) -> None:
+    loan = Loan(main)
+    async with Engine([loan.workflow], replay=replay, codec=codec) as engine:
+        run = await engine.send(loan.run["k"], [], 0)
+        await engine.call(loan.approve["k"], "ann")
+        for _ in range(2):
+            await engine.settle()
+            assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
+            await engine.advance(DAY)
+        await engine.call(loan.approve["k"], "bob")
+        assert await run.result() == ["ann", "bob"]
+
+
+def test_variables_are_carried_only_if_they_come_back_the_same() -> None:
+    @dataclass
+    class Renamed:
+        names: list[str] = field(default_factory=list)
+
+    def renamed(review, who): ...
+
+    renamed.__annotations__["review"] = Renamed
+    updates, context = Loan(tranches).run.definition.updates, Context()
+
+    def carried(variables: Any) -> bytes:
+        return encode_latest(updates, {"approve": Latest(variables, context)})
+
+    assert decode_latest(updates, carried(Review(["ann"])), context)["approve"].variables == Review(["ann"])
+    assert not decode_latest(Loan(tranches, renamed).run.definition.updates, carried(Review(["ann"])), context)
+    assert not any(carried(Review(by)) for by in (("ann",), [object()], ["a" * 70_000]))

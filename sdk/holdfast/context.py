@@ -111,7 +111,7 @@ class Awakeable(Future[T_co]):
 
 class Promise(ABC, Generic[T]):
     """A named result that belongs to one run of a workflow. Any of the workflow's handlers can resolve or reject it,
-    once.
+    once. A value that does not fit the type with which the run reads it is refused or set aside, and does not count.
 
     While the key has no new run, two kinds of answer for its previous run fail with 410. One is a late answer, for
     which that run waited in vain; Holdfast remembers this for 30 days after the run expires. The other repeats the
@@ -133,7 +133,9 @@ class Promise(ABC, Generic[T]):
 
     @abstractmethod
     def resolve(self, value: T) -> Future[None]:
-        """Complete the promise with a value. Raises TerminalError (409) if it is already completed."""
+        """Complete the promise with a value. Raises TerminalError: 409 if it is already completed, and 400 if the run
+        is known to wait for another type.
+        """
 
     @abstractmethod
     def reject(self, message: str, *, code: int = 500) -> Future[None]:

@@ -47,8 +47,12 @@ class Update(Keyed[P, R_co], Generic[V, P, R_co]):
 
         An update meets its validator as soon as the updates before it have ended, and again if it has had to wait for
         its turn. The first time, the validator gets the latest variables of `WorkflowContext.handle_updates` that have
-        the type in its hint. If there are none since the run's start or checkpoint, the update just waits. Updates
-        that were queued before a stage began let the run go on to its next wait first, which may be a later stage.
+        the type in its hint. If there are none, the update just waits. Updates that were queued before a stage began
+        let the run go on to its next wait first, which may be a later stage.
+
+        An update behind a waiting one may depend on that one, so it waits even if its validator refuses it. It is
+        rejected if the next stage alone makes it valid, unless the run takes a checkpoint in between. A checkpoint
+        keeps the latest variables if they have a type hint, fit into 64 KiB of JSON, and are equal when read back.
 
         It runs before the update's interceptors. Holdfast discards a validator's changes to the variables, but notices
         them only while the variables are smaller than 64 KiB.

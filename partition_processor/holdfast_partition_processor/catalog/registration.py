@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog import failure_handlers, subscriptions
-from holdfast_partition_processor.catalog.catalog import OWN_SDK, Catalog
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.codecs import with_codec_mark
 from holdfast_partition_processor.catalog.in_use import offers_of, revisions_of
 from holdfast_partition_processor.catalog.limit_checks import (
@@ -33,6 +33,7 @@ from holdfast_partition_processor.catalog.limit_checks import (
     expiry_notes,
 )
 from holdfast_partition_processor.catalog.newer_fields import field_history, loss_notes
+from holdfast_partition_processor.catalog.own_sdk import OWN_SDK
 from holdfast_partition_processor.catalog.schedule_options import (
     ScheduleRefused,
     colliding,

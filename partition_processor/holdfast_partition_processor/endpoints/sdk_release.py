@@ -2,27 +2,24 @@
 
 from __future__ import annotations
 
-import re
-
-from holdfast_partition_processor.catalog.catalog import OWN_SDK
+from holdfast_partition_processor.catalog.own_sdk import release_of
 from holdfast_proto.notation.text import one_line
 from holdfast_proto.version import PEER_VERSION_MIN, describe_old_release
 
 SHOWN_CHARACTERS_MAX = 80
-_RELEASE = re.compile(re.escape(OWN_SDK) + r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})")
 _RELEASE_MIN = tuple(map(int, PEER_VERSION_MIN.split(".")))
 
 
 def is_old_sdk(sdk: str) -> bool:
     """Return whether a `DiscoverResponse.sdk` names a release that nodes refuse. No other SDK is ever too old."""
-    found = _RELEASE.match(sdk)
-    return found is not None and tuple(map(int, found.groups())) < _RELEASE_MIN
+    found = release_of(sdk)
+    return found is not None and found < _RELEASE_MIN
 
 
 def is_previous_sdk(sdk: str) -> bool:
     """Return whether a `DiscoverResponse.sdk` names the oldest release that is welcome, or a patch of it."""
-    found = _RELEASE.match(sdk)
-    return found is not None and tuple(map(int, found.groups()[:2])) == _RELEASE_MIN[:2]
+    found = release_of(sdk)
+    return found is not None and found[:2] == _RELEASE_MIN[:2]
 
 
 def old_sdk_refusal(who: str, sdk: str) -> str | None:

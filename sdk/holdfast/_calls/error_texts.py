@@ -1,8 +1,4 @@
-"""Applies a codec to the texts of errors, which may quote values.
-
-Nodes quote such a text within their own, and shorten it. So an encoded text is a series of small *pieces*, each of
-which can be decoded wherever it occurs: ``<encoded ValueError:BASE64>``. The first may name the error's class.
-"""
+"""Applies a codec to the texts of errors, which may quote values. `encoded_texts` describes their form."""
 
 from __future__ import annotations
 
@@ -13,14 +9,10 @@ from contextlib import suppress
 from google.protobuf.message import Message
 
 from holdfast.codec import MARK, Codec, CodecFailed, decode, encode
+from holdfast_proto.features.encoded_texts import PIECE, PIECE_START
 
 PIECE_CHARACTERS = 500
 """Small enough that the 4,000 characters that nodes keep of a text hold several pieces."""
-PIECE_START = "<encoded"
-_PIECE = re.compile(
-    r"<encoded(?: [\w.]{1,200})?:(?:((?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?)>|[A-Za-z0-9+/=]*)"
-)
-"""The group is absent if a node has cut the piece."""
 _CLASS = re.compile(r"[^\W\d][\w.]{0,199}(?=:|$| of )")
 _FRAME = re.compile(r'[ |]*File "[^"]*", line \d+, in \S+')
 _HEADING = "Traceback (most recent call last):"
@@ -40,7 +32,7 @@ def decode_text(codec: Codec, text: str) -> str:
     def decoded(piece: re.Match[str]) -> str:
         return "..." if piece[1] is None else decode(codec, MARK + b64decode(piece[1])).decode(errors="replace")
 
-    return _PIECE.sub(decoded, text) if PIECE_START in text else text
+    return PIECE.sub(decoded, text) if PIECE_START in text else text
 
 
 def readable(codec: Codec, text: str) -> str:

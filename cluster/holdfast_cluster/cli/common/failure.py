@@ -9,6 +9,7 @@ import click
 
 from holdfast_cluster.cli.common.output import advice, commands_apart
 from holdfast_cluster.cli.common.remarks import pending_remarks
+from holdfast_proto.features.encoded_texts import without_pieces
 from holdfast_proto.notation.text import marked_lines, printable_json
 from holdfast_proto.system.platforms import portable_json
 
@@ -60,7 +61,7 @@ class CommandFailed(click.ClickException):
         elif self.is_advice and self.message.isprintable():
             click.echo(commands_apart(f"holdfast: {self.message}", err=True), file=file, err=True)
         else:
-            click.echo(marked_lines(f"holdfast: {self.message}"), file=file, err=True)
+            click.echo(marked_lines(f"holdfast: {without_pieces(self.message)}"), file=file, err=True)
 
 
 def _sole_id(context: click.Context | None) -> str:

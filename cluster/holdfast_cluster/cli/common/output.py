@@ -20,6 +20,8 @@ import click
 from click.core import ParameterSource
 
 from holdfast_cluster.cli.common.remarks import NOTES, WARNINGS, pending_remarks
+from holdfast_proto.features.encoded_texts import without_pieces
+from holdfast_proto.journal.framing import CODEC_MARK
 from holdfast_proto.names.namespaces import FOUND_IN_HEADER, NAMESPACE_VARIABLE
 from holdfast_proto.notation.text import escaped, printable_json, with_address_option, with_namespace_option
 from holdfast_proto.system.platforms import portable_json
@@ -221,7 +223,9 @@ def print_fields(fields: Iterable[tuple[str, str]]) -> None:
 
 
 def format_value(value: bytes) -> str:
-    """Return a value as text, or as base64 if it is not UTF-8."""
+    """Return a value as text, or as base64 if it is not UTF-8. Of an encoded one, return only the size."""
+    if value.startswith(CODEC_MARK):
+        return f"({len(value):,} bytes, encoded by a codec)"
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -231,11 +235,11 @@ def format_value(value: bytes) -> str:
 def printable(text: str) -> str:
     """Return one line of output. Keys, names and errors hold whatever clients sent, so line breaks and characters that
     control the terminal are escaped."""
-    return escaped(text)
+    return escaped(without_pieces(text))
 
 
 def one_line(text: str, characters_max: int) -> str:
-    flat = " ".join(text.split())
+    flat = " ".join(without_pieces(text).split())
     return flat if len(flat) <= characters_max else flat[: characters_max - 1] + "…"
 
 

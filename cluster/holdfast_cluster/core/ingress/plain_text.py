@@ -1,52 +1,77 @@
-"""Refuses a request that has ``lacks_codec`` if it would store a value for a service with a codec.
+"""Refuses a client's value if the client and the service that gets it disagree about having a codec.
 
-Only the Python clients set that field. Other senders, such as curl, can't use a codec, and are served.
+Plain text would be a leak, and an encoded value could not be read. Only the Python clients set ``lacks_codec``. Other
+senders of plain text, such as curl, can't use a codec, and are served.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from holdfast_cluster.core.routing.ingress_error import IngressError
+from holdfast_partition_processor.catalog import codecs
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler
-from holdfast_partition_processor.catalog.codecs import has_codec
+from holdfast_partition_processor.model.features.event import Audience
 from holdfast_proto.features.refusals import Reason
+from holdfast_proto.journal.framing import CODEC_MARK
 from holdfast_proto.names.namespaces import local_name, namespace_of
 
 _NO_VALUE = (b"", b"null", b"{}")
 
 
-def check_call(callee: ResolvedHandler, body: bytes) -> None:
-    """Raise IngressError 400 if the call's input needs a codec."""
-    if has_codec(callee.deployment) and body not in _NO_VALUE:
-        raise _refusal(callee.service.name)
+def check_call(callee: ResolvedHandler, body: bytes, lacks_codec: bool) -> None:
+    """Raise IngressError 400 if the call's input needs a codec, or has one in vain."""
+    if lacks_codec:
+        if codecs.has_codec(callee.deployment) and body not in _NO_VALUE:
+            raise _needs_codec(callee.service.name)
+    elif body.startswith(CODEC_MARK) and codecs.lacks_codec(callee.deployment):
+        raise _has_no_codec(callee.service.name)
 
 
-def may_need_codec(catalog: Catalog, value: bytes) -> bool:
-    """Return whether it is worth finding out which service receives a message."""
-    return value not in _NO_VALUE and bool(catalog.services_with_codec)
+def refusing_services(catalog: Catalog, value: bytes, lacks_codec: bool) -> frozenset[str]:
+    """Return the services that must not get this value. If there are none, its recipient need not be looked up."""
+    if lacks_codec:
+        return frozenset() if value in _NO_VALUE else catalog.services_with_codec
+    return catalog.services_without_codec if value.startswith(CODEC_MARK) else frozenset()
 
 
-def check_message(catalog: Catalog, service: str) -> None:
-    """Raise IngressError 400 if the value of a signal or an awakeable for this service needs a codec."""
-    if service in catalog.services_with_codec:
-        raise _refusal(service)
+def check_message(catalog: Catalog, refusing: frozenset[str], service: str) -> None:
+    """Raise IngressError 400 if the recipient of a message is one of its `refusing_services`."""
+    if service in refusing:
+        raise _needs_codec(service) if service in catalog.services_with_codec else _has_no_codec(service)
 
 
-def check_event(catalog: Catalog, event: str, value: bytes) -> None:
-    """Raise IngressError 400 if a subscriber has a codec, or if every service that could wait for the event has one."""
-    if not may_need_codec(catalog, value):
-        return
-    for service, _ in catalog.subscribers.get(event, ()):
-        check_message(catalog, service)
-    services = [name for name in catalog.services if namespace_of(name) == namespace_of(event)]
-    if services and catalog.services_with_codec.issuperset(services):
-        raise _refusal(services[0])
+def check_event(
+    catalog: Catalog, event: str, value: bytes, *, lacks_codec: bool, audience: Audience, readers: Iterable[str]
+) -> None:
+    """Raise IngressError 400 if a service that may get the event refuses it. ``readers`` subscribe to its value.
+
+    Nobody declares waits, so any service with a codec may get a plain event. But if a reader has no codec, the event
+    can't be encoded, and its subscribers alone decide.
+    """
+    refusing, recipients = refusing_services(catalog, value, lacks_codec), list(readers)
+    if lacks_codec:
+        if not recipients:
+            neighbours = (each for each in refusing if namespace_of(each) == namespace_of(event))
+            recipients = sorted(each for each in neighbours if audience.includes(each, is_private=False))
+        recipients += (service for service, _ in catalog.subscribers.get(event, ()))
+    for service in recipients:
+        check_message(catalog, refusing, service)
 
 
-def _refusal(service: str) -> IngressError:
+def _needs_codec(service: str) -> IngressError:
     return IngressError(
         400,
         f"{local_name(service)} has a codec, but this client has none, so nodes would store its values as plain text. "
         "Pass the app's codec, as in SyncClient(codec=...) or, for a task, Service(..., client=SyncClient(codec=...)). "
         "To send plain text on purpose, pass codec=holdfast.codec.PLAINTEXT",
         reason=Reason.NEEDS_CODEC,
+    )
+
+
+def _has_no_codec(service: str) -> IngressError:
+    return IngressError(
+        400,
+        f"{local_name(service)} has no codec, so it could not read what this client has encoded. Use a client without "
+        "a codec for it, or give its app the codec and register it again",
     )

@@ -76,13 +76,16 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
     topic, token = topic_id(name, event.key), event.token or fresh
     if not all(caller.covers(service) for service, _ in catalog.subscribers.get(name, ())):
         raise IngressError(403, caller.needs_all_services(f"the event {event.name}, which other services handle,"))
-    if event.lacks_codec:
-        plain_text.check_event(catalog, name, event.value)
     try:
         headers = pb.InputCommandMessage.FromString(event.headers).headers
         subscribers = tuple(catalog.subscribers_of(name, event.key, event.value, headers))
     except CatalogError as error:
         raise ingress_error.from_catalog(error) from None
+    audience = Audience(includes_private=False, services=caller.services)
+    readers = (each.target.service for each in subscribers if each.takes_value)
+    plain_text.check_event(
+        catalog, name, event.value, lacks_codec=event.lacks_codec, audience=audience, readers=readers
+    )
     for subscriber in subscribers:
         _check_subscriber(event, catalog, caller, subscriber)
     return PublishEvent(
@@ -93,7 +96,7 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
         value=event.value,
         headers=event.headers,
         subscribers=subscribers,
-        audience=Audience(includes_private=False, services=caller.services),
+        audience=audience,
         retention_ms=event.retention_ms or events.RETENTION_MS,
         may_repeat=True,
         token=token,

@@ -388,8 +388,8 @@ class SignalRequest(IngressRequest):
     """
 
     must_arrive = False
-    is_plain_text = False
-    """Whether the request is refused if the invocation's service has a codec; see `plain_text`."""
+    refusing_services: frozenset[str] = frozenset()
+    """The request is refused if its invocation belongs to one of these; see `plain_text`."""
 
     def may_repeat(self) -> bool:
         return not self.must_arrive

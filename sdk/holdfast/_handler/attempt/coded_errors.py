@@ -13,7 +13,6 @@ import msgspec
 from msgspec.structs import replace
 
 from holdfast._calls.error_texts import (
-    PIECE_START,
     class_in,
     class_of_trace,
     decode_text,
@@ -24,6 +23,7 @@ from holdfast._calls.wire import EXCEPTION_KEY
 from holdfast.codec import CANNOT_ENCODE, Codec, CodecFailed, decode, encode
 from holdfast.errors import OutcomeUnknown
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.encoded_texts import PIECE_START
 from holdfast_proto.features.endings import CANCELLED_MESSAGE, DEADLINE_KEY, KILLED_MESSAGE, FailureReport
 from holdfast_proto.features.gathering import ItemFailure
 from holdfast_proto.features.workers import JOURNAL_MISMATCH, NEWER_FIELD

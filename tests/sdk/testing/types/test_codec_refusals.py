@@ -1,8 +1,11 @@
-"""A service with a codec refuses the values of a Python client that has none."""
+"""A service with a codec refuses the values of a Python client that has none, and the reverse."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
 
@@ -10,6 +13,14 @@ from holdfast import Client, Context, Event, IngressError, Service, Workflow, Wo
 from holdfast.codec import PLAINTEXT
 from holdfast.testing import Engine
 from holdfast.testing._driver import EngineConnection
+from holdfast_cluster.core.ingress.plain_text import check_event
+from holdfast_cluster.core.routing.ingress_error import IngressError as Refusal
+from holdfast_partition_processor.catalog import codecs
+from holdfast_partition_processor.catalog.own_sdk import OWN_SDK
+from holdfast_partition_processor.model.features.event import Audience
+from holdfast_proto.journal.framing import CODEC_MARK
+from holdfast_proto.names.namespaces import qualify
+from holdfast_proto.version import PREVIOUS_VERSION, VERSION
 from tests.sdk.testing.scrambled_codec import SECRET, Scrambled, stored_bytes
 
 shop = Service("shop")
@@ -102,3 +113,61 @@ async def test_requests_without_values_need_no_codec(engine: Engine) -> None:
 async def test_app_with_plaintext_has_no_codec() -> None:
     async with Engine([shop], codec=PLAINTEXT) as engine:
         assert await Client(connection=EngineConnection(engine._driver)).call(charge, SECRET) is None
+
+
+@pytest.mark.parametrize("kind", [each for each in REQUESTS if each not in ("producer", "event for waits")])
+async def test_service_without_a_codec_refuses_an_encoded_value(kind: str) -> None:
+    async with Engine([shop, order]) as engine:
+        waiting = await engine.send(run["a"], "")
+        await engine.advance(1)
+        with pytest.raises(IngressError, match="has no codec") as refusal:
+            await REQUESTS[kind](Client(connection=EngineConnection(engine._driver), codec=Scrambled()), waiting.id)
+        assert refusal.value.code == 400
+        assert CODEC_MARK not in stored_bytes(engine)
+
+
+async def test_an_encoded_event_waits_for_code_with_the_codec() -> None:
+    desk = Service("desk")
+
+    @desk.handler
+    async def listen(ctx: Context) -> str:
+        return await ctx.wait_for(unheard["a"])
+
+    async with Engine([desk]) as engine:
+        waiting = await engine.send(listen)
+        await Client(connection=EngineConnection(engine._driver), codec=Scrambled()).publish(unheard["a"], SECRET)
+        await engine.settle()
+        assert "encoded with a codec" in ((await engine.status(waiting.id)).last_failure or "")
+
+
+def catalog_of(*, coded: set[str], plain: set[str], subscribers: Any = ()) -> Any:
+    return SimpleNamespace(
+        services_with_codec=frozenset(coded), services_without_codec=frozenset(plain), subscribers=dict(subscribers)
+    )
+
+
+@pytest.mark.parametrize(
+    ("coded", "token", "readers", "is_refused"),
+    [
+        ("shop", None, [], True),
+        ("shop", ("mail",), [], False),
+        ("shop", None, ["mail"], False),
+        (qualify("other", "shop"), None, [], False),
+    ],
+    ids=["it may wait", "out of the token's reach", "a subscriber needs plain text", "other namespace"],
+)
+def test_a_plain_event_beside_a_service_without_a_codec(coded: str, token: Any, readers: Any, is_refused: bool) -> None:
+    catalog, audience = catalog_of(coded={coded}, plain={"mail"}), Audience(False, token)
+    with pytest.raises(Refusal) if is_refused else nullcontext():
+        check_event(catalog, "paid", b'"4242"', lacks_codec=True, audience=audience, readers=readers)
+
+
+def test_only_an_sdk_that_reports_codecs_is_known_to_lack_one() -> None:
+    def lacks(sdk: str) -> bool:
+        return codecs.lacks_codec(cast("Any", SimpleNamespace(sdk=sdk, metadata=())))
+
+    assert [lacks(each) for each in (OWN_SDK + VERSION, OWN_SDK + PREVIOUS_VERSION, "restate-sdk")] == [
+        True,
+        False,
+        False,
+    ]

@@ -21,9 +21,16 @@ export function h(what, ...children) {
 		else if (CONTROLLED.includes(name)) (node.given ??= {})[name] = value;
 		else node.setAttribute({ key: "data-key", label: "aria-label" }[name] ?? name, value === true ? "" : value);
 	}
-	node.append(...children.flat(Infinity).filter(child => child != null && child !== false && child !== ""));
+	node.append(...children.flat(Infinity).filter(child => child != null && child !== false && child !== "").map(withoutPieces));
 	for (const name in node.given) node[name] = node.given[name]; // a select needs its options first
 	return node;
+}
+
+// An error's text that a codec has encoded, unless it is in the condition of a command; see encoded_texts.py.
+const ENCODED = /((?:=|LIKE) '(?:[^']|'')*')|<encoded(?: ([\w.]{1,200}))?:(?:[A-Za-z0-9+/=]*><encoded:)*[A-Za-z0-9+/=]*>?/g;
+function withoutPieces(child) {
+	if (typeof child !== "string" || !child.includes("<encoded")) return child;
+	return child.replace(ENCODED, (_, sql, name) => sql ?? `${name ? `${name}: ` : ""}(message encoded by a codec)`);
 }
 
 // The node in which the selection starts. Asking for it at each move would make the browser lay out the page each time.

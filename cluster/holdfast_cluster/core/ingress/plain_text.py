@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from holdfast_cluster.core.routing.ingress_error import IngressError
-from holdfast_partition_processor.catalog import codecs
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler
+from holdfast_partition_processor.catalog.codecs import has_codec
 from holdfast_partition_processor.model.features.event import Audience
 from holdfast_proto.features.refusals import Reason
 from holdfast_proto.journal.framing import CODEC_MARK
@@ -19,12 +19,12 @@ from holdfast_proto.names.namespaces import local_name, namespace_of
 _NO_VALUE = (b"", b"null", b"{}")
 
 
-def check_call(callee: ResolvedHandler, body: bytes, lacks_codec: bool) -> None:
+def check_call(catalog: Catalog, callee: ResolvedHandler, body: bytes, lacks_codec: bool) -> None:
     """Raise IngressError 400 if the call's input needs a codec, or has one in vain."""
     if lacks_codec:
-        if codecs.has_codec(callee.deployment) and body not in _NO_VALUE:
+        if has_codec(callee.deployment) and body not in _NO_VALUE:
             raise _needs_codec(callee.service.name)
-    elif body.startswith(CODEC_MARK) and codecs.lacks_codec(callee.deployment):
+    elif body.startswith(CODEC_MARK) and callee.service.name in catalog.services_without_codec:
         raise _has_no_codec(callee.service.name)
 
 

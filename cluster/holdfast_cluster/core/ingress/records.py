@@ -37,7 +37,7 @@ def call_of(ingress: Ingress, caller: Caller, record: pb.IngestRecord, fresh: by
     if caller is not ANYONE:
         callee = callee.for_caller(caller)
     if record.lacks_codec:
-        plain_text.check_call(callee.resolved, record.body, lacks_codec=True)
+        plain_text.check_call(ingress.catalog, callee.resolved, record.body, lacks_codec=True)
     callee = callee.written_for(record.written_for)
     wanted = callee.resolved.handler.input.content_type
     headers, body = record_as_json(_headers_of(record), record.body, wanted)

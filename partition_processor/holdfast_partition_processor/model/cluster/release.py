@@ -246,6 +246,8 @@ LAST_WORDS_FORMAT = 8
 """From this format on, a reset doubts a step that may have acted without an outcome; see `journal.last_words`."""
 DECLARATIONS_FORMAT = 8
 """From this format on, `apply` passes the declaration of an input on; see `holdfast_proto.values.declarations`."""
+CODEC_MARKS_FORMAT = 8
+"""From this format on, no node registers a deployment without noting its codec; see `catalog.codecs`."""
 AWAITED_SIGNALS_FORMAT = 8
 """From this format on, a row keeps the signals that a lost attempt was waiting for, for the check of a move."""
 

@@ -31,7 +31,6 @@ from holdfast.errors import TerminalError
 from holdfast.serde import Serde
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType
-from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES
 from holdfast_proto.values.readings import PROMISE
 
 
@@ -118,7 +117,8 @@ class _Read(msgspec.Struct, eq=False):
     def issue(self) -> None:
         journal, number = self.journal, self.journal.completion_id()
         code = MessageType.PEEK_PROMISE if self.is_peek else MessageType.GET_PROMISE
-        journal.command(code, COMMAND_MESSAGES[code](key=self.name, result_completion_id=number))
+        kind = pb.PeekPromiseCommandMessage if self.is_peek else pb.GetPromiseCommandMessage
+        journal.command(code, kind(key=self.name, result_completion_id=number))
         journal.completions.wait(number, self)
         if not self.is_peek:
             journal.create_signals().watch_promise(number, self.future, self.name if self.sets_aside else None)

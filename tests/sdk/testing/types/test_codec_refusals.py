@@ -16,6 +16,7 @@ from holdfast.testing._driver import EngineConnection
 from holdfast_cluster.core.ingress.plain_text import check_event
 from holdfast_cluster.core.routing.ingress_error import IngressError as Refusal
 from holdfast_partition_processor.catalog import codecs
+from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.catalog.own_sdk import OWN_SDK
 from holdfast_partition_processor.model.features.event import Audience
 from holdfast_proto.journal.framing import CODEC_MARK
@@ -171,3 +172,10 @@ def test_only_an_sdk_that_reports_codecs_is_known_to_lack_one() -> None:
         False,
         False,
     ]
+
+
+async def test_a_missing_mark_proves_nothing_while_the_previous_release_may_register_apps() -> None:
+    async with Engine([shop]) as engine:
+        deployments = engine._driver.node._catalog.deployments.values()
+        found = [Catalog.of(deployments, format=each).services_without_codec for each in (7, 8)]
+        assert found == [frozenset(), {"shop"}]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast import Context, Event, Service
+from holdfast import Context, Event, Service, Workflow, WorkflowContext, WorkflowSharedContext
 from holdfast_proto import admin_pb2 as pb
 from tests.cluster.troubles.watched_rig import WatchedRig, play
 
@@ -53,6 +53,33 @@ def test_it_is_reported_until_the_wait_ends(kind: str, end: str, tmp_path: Path)
             assert (trouble.kind, trouble.invocation_id, trouble.invocations) == (pb.Trouble.SET_ASIDE, run.id, 1)
             assert kind in trouble.summary
         await (send(True) if end == "correction" else asyncio.sleep(300))
+        await asyncio.sleep(5)
+        assert await rig.troubles() == []
+
+    play(scenario, 1, tmp_path)
+
+
+def test_a_promise_is_reported_until_it_is_resolved_again(tmp_path: Path) -> None:
+    orders = Workflow("orders")
+
+    @orders.main
+    async def place(ctx: WorkflowContext) -> None:
+        await ctx.promise("paid", bool)
+        await ctx.sleep("1h")
+
+    @orders.handler
+    async def pay(ctx: WorkflowSharedContext, value: bool | str) -> None:
+        await ctx.promise("paid", bool | str).resolve(value)
+
+    async def scenario(rig: WatchedRig) -> None:
+        await rig.deploy([orders], take_over=False)
+        await rig.client.call(pay["k"], "true")
+        await rig.client.send(place["k"])
+        for seconds in (15, 100):  # It runs, and then it is suspended.
+            await asyncio.sleep(seconds)
+            [trouble] = await rig.troubles()
+            assert "a mistyped promise" in trouble.summary
+        await rig.client.call(pay["k"], True)
         await asyncio.sleep(5)
         assert await rig.troubles() == []
 

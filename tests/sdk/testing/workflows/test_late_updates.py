@@ -10,7 +10,7 @@ from holdfast import TerminalError, Workflow, WorkflowContext
 from holdfast._handler.features.updates.latest_variables import Latest, decode_latest, encode_latest
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
-from tests.sdk.testing.workflows.test_updates import Compressed
+from tests.sdk.testing.scrambled_codec import Scrambled
 
 
 @dataclass
@@ -320,7 +320,7 @@ def checkpointed_blocking(ctx: WorkflowContext, approvers: list[str], pauses: in
 
 @pytest.mark.parametrize("main", [checkpointed, checkpointed_blocking])
 @pytest.mark.parametrize("replay", ["always", "never"])
-@pytest.mark.parametrize("codec", [None, Compressed()], ids=["plain", "codec"])
+@pytest.mark.parametrize("codec", [None, Scrambled()], ids=["plain", "codec"])
 async def test_a_second_click_is_refused_after_checkpoints(main: Any, replay: Any, codec: Any) -> None:
     loan = Loan(main)
     async with Engine([loan.workflow], replay=replay, codec=codec) as engine:

@@ -7,10 +7,10 @@ import pytest
 
 from holdfast import TerminalError, Workflow, WorkflowContext, WorkflowSharedContext
 from holdfast.testing import Engine
+from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.sdk.testing.signals.test_mistyped import handlers, replays
 from tests.sdk.testing.step_tools import unconsumed
 from tests.sdk.testing.versions.test_ways_of_sending import CHANGES
-from tests.sdk.testing.workflows.test_updates import Compressed
 
 
 class Orders:
@@ -78,7 +78,7 @@ async def test_an_early_value_is_set_aside_and_the_promise_is_open_again(peeks, 
 
 async def test_a_value_that_a_codec_hides_is_set_aside():
     orders = Orders(bool, "true", True)
-    async with Engine([orders.workflow], codec=Compressed()) as engine:
+    async with Engine([orders.workflow], codec=Scrambled()) as engine:
         run = await engine.send(orders.run, 0)
         for number in (0, 1):
             await engine.settle()

@@ -166,20 +166,26 @@ async def test_a_version_needs_a_codec_while_its_latest_worker_has_one(node):
             assert await client.call(echo, "it") == "it"
 
 
-async def test_beside_a_plain_app_an_event_needs_a_codec_only_if_a_subscriber_has_one(node):
+async def test_beside_a_plain_app_an_event_needs_a_codec_unless_a_subscriber_lacks_it(node):
     service, paid = Service("coded-subscriber"), Event("coded-paid", str)
 
     @service.handler(on=paid)
     async def ship(ctx: Context, card: str) -> None: ...
 
+    plain, noted = Service("plain-app"), Event("plain-noted", str)
+
+    @plain.handler(on=noted)
+    async def note(ctx: Context, text: str) -> None: ...
+
     async with (
-        worker(node, "plain-app", labelled("plain-app", "it")),
+        worker(node, "plain-app", plain),
         worker(node, "coded-subscriber", service, codec=Salted()),
         Client(node.address) as client,
     ):
-        await client.publish(Event("unheard", str)["a"], "4111")
-        with pytest.raises(IngressError, match="has a codec"):
-            await client.publish(paid["a"], "4111")
+        await client.publish(noted["a"], "4111")
+        for event in (paid, Event("unheard", str)):
+            with pytest.raises(IngressError, match="has a codec"):
+                await client.publish(event["a"], "4111")
 
 
 async def test_a_schedule_in_code_runs_and_its_encoded_input_is_compared(node):

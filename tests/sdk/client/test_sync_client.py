@@ -107,8 +107,8 @@ def test_payloads_go_through_the_codec(address: str) -> None:
 
         decode = encode
 
-    with SyncClient(address, codec=Starred()) as client:
-        assert client.call(echo, b"secret") == b"******"  # The app has no codec, so it echoes the encoded bytes.
+    with SyncClient(address, codec=Starred()) as client, pytest.raises(IngressError, match="has no codec"):
+        client.call(echo, b"secret")  # The node says so only of a value that is encoded.
 
 
 def test_threads_share_one_client(sync_client: SyncClient, unique: str) -> None:

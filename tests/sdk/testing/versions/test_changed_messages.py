@@ -1,11 +1,13 @@
 """A signal, an answer or an event from another release of its reader's class is read without loss, or the run waits."""
 
 from dataclasses import make_dataclass
+from types import SimpleNamespace
 
 import pytest
 
 from holdfast import Context, Event, IngressError, Service
 from holdfast.testing import Engine
+from holdfast_partition_processor.machine.context import ApplyContext
 from tests.sdk.testing.signals.test_mistyped import Shop, handlers
 from tests.sdk.testing.versions.test_ways_of_sending import CHANGES
 
@@ -86,3 +88,8 @@ async def test_a_list_of_records_from_another_release_waits():
     async with Engine([shop.service]) as engine:
         run = await send(engine, shop, None, "signal", "client", [change.value])
         assert "`rebate`" in (await engine.status(run.id)).last_failure
+
+
+def test_no_declaration_is_stored_while_a_replica_of_the_previous_release_would_drop_it():
+    stored = [ApplyContext.declaration_to_store(SimpleNamespace(format=each), "Order;1") for each in (7, 8)]
+    assert stored == ["", "Order;1"]

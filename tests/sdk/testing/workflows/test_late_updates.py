@@ -10,7 +10,7 @@ from holdfast import TerminalError, Workflow, WorkflowContext
 from holdfast._handler.features.updates.latest_variables import Latest, decode_latest, encode_latest
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
-from tests.sdk.testing.scrambled_codec import Scrambled
+from tests.sdk.testing.scrambled_codec import Scrambled, stored_bytes
 
 
 @dataclass
@@ -285,11 +285,21 @@ async def test_an_update_that_needs_the_one_before_it_gets_its_turn(replay: Any)
 
 
 async def test_what_a_validator_changes_behind_a_waiting_update_is_discarded() -> None:
+    seen: list[list[str]] = []
+
     def changing(review: Review, who: str) -> bool:
+        seen.append(list(review.by))
         review.by.append("validator")
         return who == "ann"
 
-    loan = Loan(tranches, changing)
+    async def main(ctx: WorkflowContext, pause: int) -> list[str]:
+        review = Review()
+        await ctx.handle_updates(review, until=lambda: review.by)
+        await ctx.sleep(pause)
+        await ctx.handle_updates(review, until=lambda: len(review.by) > 1)
+        return review.by
+
+    loan = Loan(main, changing)
     note = with_notes(loan)
     async with Engine([loan.workflow], replay="never") as engine:
         run = await engine.send(loan.run["k"], DAY)
@@ -298,6 +308,7 @@ async def test_what_a_validator_changes_behind_a_waiting_update_is_discarded() -
         assert await code_of(engine.call(loan.approve["k"], "eve", timeout=None)) == 400
         await engine.call(loan.approve["k"], "ann")
         assert await run.result(timeout=None) == ["ann", "ann"]
+    assert not any("validator" in each for each in seen)
 
 
 async def checkpointed(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:
@@ -329,6 +340,7 @@ async def test_a_second_click_is_refused_after_checkpoints(main: Any, replay: An
         for _ in range(2):
             await engine.settle()
             assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
+            assert codec is None or b'"by' not in stored_bytes(engine)
             await engine.advance(DAY)
         await engine.call(loan.approve["k"], "bob")
         assert await run.result() == ["ann", "bob"]

@@ -2,6 +2,7 @@
 
 import inspect
 import random
+import re
 from functools import cache
 from typing import NamedTuple
 
@@ -81,12 +82,12 @@ class Callee(NamedTuple):
 
 
 def callees_of(kinds=KINDS, changes=(*CHANGES, *FIELD_CHANGES)):
-    """Only a task may have ``**kwargs``."""
+    """Only a task may have ``*args`` or ``**kwargs``."""
     return [
         Callee(kind, each if kind == "task" else each._replace(**CALLS_OF_HANDLERS.get(each.name, {})))
         for each in changes
         for kind in kinds
-        if kind == "task" or "**" not in each.new
+        if kind == "task" or not re.search(r"\*\w", each.old + each.new)
     ]
 
 

@@ -1,11 +1,11 @@
 """A table of changes to the fields of an argument's class, in the form of `tests.changed_signatures`.
 
-The old release is deployed first. Only the `EXCEPTIONS` fail or change a value, and only the `REMOVALS` drop one.
+The old release is deployed first. Only the `EXCEPTIONS` change a value, and only the `REMOVALS` drop one.
 """
 
 import re
 
-from tests.changed_signatures import FAILS, WAITS, Change
+from tests.changed_signatures import WAITS, Change
 
 IMPORTS = """
 from typing import NamedTuple, NotRequired, TypedDict
@@ -46,6 +46,8 @@ def change(style, name, old, old_call, on_new, new, new_call, on_old, parameters
 ID, PLAIN, RUSH = "id: int", "Order(id=7)", "Order(id=7, rush=True)"
 AMOUNT, BY_AMOUNT = "id: int; amount: int = 1000", "Order(id=7, amount=700)"
 CENTS, BY_CENTS = "id: int; cents: int = 1000", "Order(id=7, cents=700)"
+CHEAP = "Order(id=7, cents=300)"
+CHECKS = "def __post_init__(self):;     if self.cents > 500: raise ValueError('too much')"
 MOVES = (
     "@model_validator(mode='before'); @classmethod; "
     "def move(cls, data): return {'cents' if name == 'amount' else name: each for name, each in data.items()}"
@@ -77,6 +79,8 @@ def common_changes(style):
          f"lines: list[Line] / {AMOUNT}", "Order(lines=[Line(id=6), Line(id=7, amount=700)])", WAITS,
          f"lines: list[Line] / {CENTS}", "Order(lines=[Line(id=6), Line(id=7, cents=700)])", WAITS),
         ("renamed_unused", AMOUNT, PLAIN, PLAIN, CENTS, PLAIN, PLAIN),
+        ("text_to_bytes", f"{ID}; scan: str", "Order(id=7, scan='YWJj')", WAITS,
+         f"{ID}; scan: bytes", "Order(id=7, scan=b'abc')", WAITS),
         ("added_in_list", ID, f"[{PLAIN}]", f"[{PLAIN}]", f"{ID}; rush: bool = False", f"[{PLAIN}, {RUSH}]", WAITS,
          "orders: list[Order]"),
         ("renamed_in_dict", AMOUNT, f"{{'a': {BY_AMOUNT}}}", WAITS, CENTS, f"{{'a': {BY_CENTS}}}", WAITS,
@@ -107,6 +111,13 @@ RENAMINGS = [change(*row) for row in [
       for style in ("named_tuple", "array_struct")),
 ]]
 
+VALIDATORS = [change(*row) for row in [
+    ("model", "added_validator", CENTS, BY_CENTS, WAITS, f"{CENTS}; {REFUSES}", CHEAP, CHEAP),
+    ("model", "stricter_validator", f"{CENTS}; {REFUSES.replace('500', '900')}", BY_CENTS, WAITS,
+     f"{CENTS}; {REFUSES}", CHEAP, CHEAP),
+    ("dataclass", "added_check", CENTS, BY_CENTS, WAITS, f"{CENTS}; {CHECKS}", CHEAP, CHEAP),
+]]
+
 REMOVALS = [change(*row) for row in [
     *((style, "removed", f"{ID}; rush: bool = False", RUSH, PLAIN, ID, PLAIN, PLAIN)
       for style in (*STYLES, "ignoring_model")),
@@ -116,19 +127,16 @@ REMOVALS = [change(*row) for row in [
 """The new release drops a field on purpose."""
 
 EXCEPTIONS = [
-    *(change(*row) for row in [
-        ("model", "added_validator", CENTS, BY_CENTS, FAILS,
-         f"{CENTS}; {REFUSES}", "Order(id=7, cents=300)", "Order(id=7, cents=300)"),
-    ]),
     Change("changed_default", "user: int, cents: int = 1000", "7", "7, 500",
            "user: int, cents: int = 500", "7", "7, 1000"),
 ]
-"""These fail or are misread as the manual says."""
+"""These are misread as the manual says."""
 # fmt: on
 
 FIELD_CHANGES = [
     *(row for style in STYLES for row in common_changes(style)),
     *RENAMINGS,
+    *VALIDATORS,
     *REMOVALS,
     *EXCEPTIONS,
 ]

@@ -6,7 +6,9 @@ tests/system/upgrades/test_changed_tasks.py on real nodes.
 """
 
 import inspect
+import linecache
 from typing import NamedTuple
+from zlib import crc32
 
 WAITS = None
 """The job does not run on this release."""
@@ -82,6 +84,16 @@ CHANGES = [Change(*row) for row in [
      "options: dict | None = None, force: bool = False", "force=True", WAITS),
     ("null_for_nothing", "", "", "None", "x=None", "None", ""),
     ("variadic", "user", "7", "7, {}", "user, **extra", "7, kind='csv'", WAITS),
+    # Parameters with stars come and go.
+    ("to_keywords", "user", "{'id': 7}", WAITS, "**given", "user=7", WAITS),
+    ("to_positionals", "user", "[7]", WAITS, "*users", "7", WAITS),
+    ("several_to_keywords", "user, month", "7, 'may'", "{'user': 7, 'month': 'may'}",
+     "**given", "user=7, month='may'", "7, 'may'"),
+    ("list_to_positionals", "users: list[int]", "[7]", "(7,)", "*users: int", "7", "[7]"),
+    ("positionals_renamed", "*args", "7", "(7,)", "*users", "7", "(7,)"),
+    ("keyword_to_parameter", "user, **extra", "7, kind='pdf', n=1", "7, Kind.PDF, {'n': 1}",
+     "user, kind: Kind | None = None, **extra", "7, n=1", "7, {'n': 1}"),
+    ("dict_to_keywords", "extra: dict", "{'verified': True}", WAITS, "verified=False, **extra", "n=1", "{'n': 1}"),
     # A parameter without a default is added.
     ("first_required", "", "", WAITS, "user", "7", WAITS),
     ("first_required_of_two", "", "", WAITS, "user, kind='pdf'", "7", WAITS),
@@ -107,6 +119,8 @@ CHANGES = [Change(*row) for row in [
      "message: Message", "Message('hi', 'ada')", "'hi', 'ada'"),
     ("to_dict_named_like_field", "message: str, to: str", "'hi', 'ada'", "{'message': 'hi', 'to': 'ada'}",
      "message: dict", "{'message': 'hi', 'to': 'ada'}", "'hi', 'ada'"),
+    ("dict_to_untyped_named_like_key", "message: dict", "{'message': 'hi', 'to': 'ada'}", WAITS,
+     "message, to='all'", "'hi', 'ada'", "{'message': 'hi', 'to': 'ada'}"),
     ("untyped_to_class_named_like_field", "message, to", "'hi', 'ada'", "Message('hi', 'ada')",
      "message: Message", "Message('hi', 'ada')", "'hi', 'ada'"),
     ("optional_to_class_named_like_field", "message, to='all'", "'hi', 'ada'", "Message('hi', 'ada')",
@@ -136,6 +150,11 @@ CHANGES = [Change(*row) for row in [
     ("renamed_beside_bytes", "data: bytes", FORGED, f"{FORGED}, 0", "blob: bytes, n=0", BINARY, WAITS),
     ("bytes_may_be_none", "data: bytes", "b'\"YWJj\"'", "b'\"YWJj\"'", "data: bytes | None", BINARY, BINARY),
     ("bytes_are_none", "data: bytes", BINARY, BINARY, "data: bytes | None", "None", WAITS),
+    ("text_to_bytes", "data: str", "'hi'", WAITS, "data: bytes", "b'\"hi\"'", WAITS),
+    ("text_to_optional_bytes", "data: str | None", "'YWJj'", WAITS, "data: bytes | None", "b'abc'", WAITS),
+    ("none_to_optional_bytes", "data: str | None", "None", "None", "data: bytes | None", "None", "None"),
+    ("texts_to_bytes", "data: list[str], n=0", "['YWJj']", WAITS, "data: list[bytes], n=0", "[b'abc']", WAITS),
+    ("dict_to_bytes", "data: dict", "{'a': 1}", "b'{\"a\":1}'", "data: bytes", "b'{\"a\": 1}'", "{'a': 1}"),
     ("first_bytes", "", "", WAITS, "data: bytes", BINARY, WAITS),
 ]]
 # fmt: on
@@ -165,5 +184,7 @@ def names_in(parameters: str) -> list[str]:
 def evaluate(expression: str, source: str = TYPES, **names: object):
     """Return the value of an expression in a module with this source and these names."""
     namespace = {"__name__": __name__, **names}
-    exec(compile(source, __file__, "exec"), namespace)  # noqa: S102 - the table's own text
+    file = f"{__file__}.{crc32(source.encode())}.py"
+    linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file  # For a validator's digest.
+    exec(compile(source, file, "exec"), namespace)  # noqa: S102 - the table's own text
     return eval(expression, namespace)  # noqa: S307

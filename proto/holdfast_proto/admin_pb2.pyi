@@ -4846,12 +4846,15 @@ class PutScheduleRequest(_message.Message):
     REPLACE_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
+    DECLARATION_FIELD_NUMBER: _builtins.int
     replace: _builtins.bool
     """Replace an existing schedule with that name."""
     dry_run: _builtins.bool
     """Only report when it would run."""
     lacks_codec: _builtins.bool
     """As in the ingress's InvokeRequest."""
+    declaration: _builtins.str
+    """That of the schedule's input, as in the ingress's InvokeRequest."""
     @_builtins.property
     def schedule(self) -> _endpoint_pb2.Schedule: ...
     def __init__(
@@ -4861,10 +4864,11 @@ class PutScheduleRequest(_message.Message):
         replace: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
         lacks_codec: _builtins.bool = ...,
+        declaration: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["schedule", b"schedule"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "lacks_codec", b"lacks_codec", "replace", b"replace", "schedule", b"schedule"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declaration", b"declaration", "dry_run", b"dry_run", "lacks_codec", b"lacks_codec", "replace", b"replace", "schedule", b"schedule"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

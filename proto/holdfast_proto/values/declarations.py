@@ -10,6 +10,9 @@ A declaration consists of parts with semicolons between them::
     :Order        each class, and after it
     .rebate=0     each of its fields, with its default if it has one
     [Point=x,y    each class that is written as an array, with the order of its fields
+    @extra=**     each parameter that is ``*args`` or ``**kwargs``
+    ^Order.scan   each field whose type has bytes, and without a class each such parameter that has no form
+    #5e1f09c3     a digest of the code that validates the types, if they have any
     ?             the marks `ANSWERED`, `FOR_ANY_READER` and `UNLISTED_FIELDS`
 
 Inputs are stored with this text, so its syntax must not change. Readers ignore the parts that they don't know.
@@ -17,6 +20,7 @@ Inputs are stored with this text, so its syntax must not change. Readers ignore 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from functools import lru_cache
@@ -42,7 +46,8 @@ FIELDS_CHARACTERS_MAX = 4_096
 """The longest list of fields, which is stored with every input. It holds about 300."""
 DECLARATION_CHARACTERS_MAX = 8_192
 """The longest declaration that a node takes from a sender, since it caches them."""
-_DEFAULT, _CLASS, _FIELD, _ARRAY = ",", ":", ".", "["
+_DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS = ",:.[@^#"
+_DIGEST = re.compile(r"(?<=;)[0-9a-f]{8}(?=;|$)")
 
 
 class Form(StrEnum):
@@ -70,9 +75,21 @@ class Declaration(NamedTuple):
     fields: frozenset[Field]
     arrays: frozenset[tuple[str, tuple[str, ...]]]
     """The name and the fields of each class that is written as an array."""
+    variadics: Mapping[str, str]
+    """By name, the stars of each parameter that has any."""
+    with_bytes: frozenset[tuple[str, str]]
+    """The class and the name of each field whose type has bytes. A parameter in plain JSON has no class."""
+    validators: str
+    has_details: bool
+    """Whether the sender would have declared the three above. That of 0.10.0 does not, and neither does a node."""
     is_answered: bool
     is_for_any_reader: bool
     has_unlisted_fields: bool
+
+    @property
+    def types(self) -> tuple[object, ...]:
+        """A value that is equal for two declarations that accept and read the same bodies."""
+        return self.digest, self.arrays, self.validators, self.variadics
 
     @property
     def only_name(self) -> str:
@@ -118,6 +135,14 @@ def array_parts(arrays: Iterable[tuple[str, Iterable[str]]]) -> str:
     return "".join(f"{SEPARATOR}{_ARRAY}{quote(kind)}={','.join(names)}" for kind, names in arrays)
 
 
+def detail_parts(variadics: Mapping[str, str], with_bytes: Iterable[tuple[str, str]], validators: str) -> str:
+    """The arguments are as in `Declaration`."""
+    parts = [f"{_VARIADIC}{name}={stars}" for name, stars in variadics.items()]
+    parts += (f"{_BYTES}{quote(kind)}.{name}" for kind, name in sorted(with_bytes))
+    parts += [_VALIDATORS + validators] if validators else []
+    return "".join(SEPARATOR + part for part in parts)
+
+
 @lru_cache(maxsize=1_024)
 def parse_declaration(text: str, shape: str = "") -> Declaration:
     """Any text can be parsed. ``shape`` applies if the text has none."""
@@ -126,7 +151,9 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
     defaults: dict[str, str] = {}
     fields: set[Field] = set()
     arrays: set[tuple[str, tuple[str, ...]]] = set()
-    kind = ""
+    variadics: dict[str, str] = {}
+    with_bytes: set[tuple[str, str]] = set()
+    kind = validators = ""
     for name, _, value in (part.partition("=") for part in parts[1:]):
         if name.startswith(_CLASS):
             kind = unquote(name[1:])
@@ -136,6 +163,13 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
             arrays.add((unquote(name[1:]), tuple(value.split(","))))
         elif name.startswith(_DEFAULT):
             defaults[name[1:]] = value
+        elif name.startswith(_VARIADIC):
+            variadics[name[1:]] = value
+        elif name.startswith(_BYTES):
+            owner, _, member = name[1:].rpartition(".")
+            with_bytes.add((unquote(owner), member))
+        elif name.startswith(_VALIDATORS):
+            validators = name[1:]
         elif value:
             forms[name] = value
     marks = {SEPARATOR + part for part in parts[1:]}
@@ -148,6 +182,10 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
         defaults=defaults,
         fields=frozenset(fields),
         arrays=frozenset(arrays),
+        variadics=variadics,
+        with_bytes=frozenset(with_bytes),
+        validators=validators,
+        has_details=bool("".join(parts[:1])) and not marks.isdisjoint((END_OF_HEAD, FOR_ANY_READER)),
         is_answered=ANSWERED in marks,
         is_for_any_reader=FOR_ANY_READER in marks,
         has_unlisted_fields=UNLISTED_FIELDS in marks or is_earlier,
@@ -168,7 +206,12 @@ def is_other_release(sender: Declaration, releases: Mapping[str, list[str]]) -> 
 
 
 def _release_of(declaration: Declaration) -> str:
-    return declaration.digest + array_parts(sorted(declaration.arrays))
+    return declaration.digest + array_parts(sorted(declaration.arrays)) + declaration.validators
+
+
+def digests_in(joined: str) -> set[str]:
+    """Return the digests of several declarations with `SEPARATOR` between them, as a batch has."""
+    return set(_DIGEST.findall(joined))
 
 
 def declaration_in(entry: InputCommandMessage) -> str:

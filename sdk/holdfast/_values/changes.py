@@ -24,8 +24,8 @@ from holdfast.errors import InvalidValue
 
 T = TypeVar("T")
 SCALARS = frozenset((str, int, float, bool, NoneType))
-_CONSTRUCTION_HOOKS = ("__post_init__", "__attrs_post_init__")
-_PYDANTIC_VALIDATORS = ("field_validators", "model_validators", "validators", "root_validators")
+CONSTRUCTION_HOOKS = ("__post_init__", "__attrs_post_init__")
+PYDANTIC_VALIDATORS = ("field_validators", "model_validators", "validators", "root_validators")
 _SEQUENCES = (list, tuple, deque)
 
 
@@ -142,8 +142,8 @@ def runs_own_code(part: Any) -> bool:
         return type(part).__name__.endswith("Validator")  # pydantic's AfterValidator and the like, in Annotated
     decorators = getattr(part, "__pydantic_decorators__", None)
     return (
-        any(hasattr(part, hook) for hook in _CONSTRUCTION_HOOKS)
-        or any(getattr(decorators, name, None) for name in _PYDANTIC_VALIDATORS)
+        any(hasattr(part, hook) for hook in CONSTRUCTION_HOOKS)
+        or any(getattr(decorators, name, None) for name in PYDANTIC_VALIDATORS)
         or bool(getattr(part, "__pydantic_post_init__", None) or getattr(part, "__pydantic_custom_init__", None))
         or any(field.converter for field in getattr(part, "__attrs_attrs__", ()))
     )

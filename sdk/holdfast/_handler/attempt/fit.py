@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast._calls.other_releases import Reading, read_by_name, read_own
+from holdfast._calls.other_releases import Reading, field_with_other_bytes, misreading_of, read_by_name, read_own
 from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
 from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields, lost_member
 from holdfast._handler.attempt.received import stable_arguments
@@ -55,10 +55,7 @@ def read_arguments(
     if is_shapeless and body and own.shape and not origin.was_read and journal.rules >= READING_RULES:
         journal.create_readings().note_shape(source, own.shape)  # A later release can then read it by name.
     has_own_shape = is_shapeless or sender.shape in (own.shape, parameters.shape)
-    has_own_types = (
-        (sender.digest, sender.arrays) == (own.digest, own.arrays) if sender.digest else not origin.is_foreign
-    )
-    is_own = has_own_shape and has_own_types
+    is_own = has_own_shape and (_has_same_types(sender, own) if sender.digest else not origin.is_foreign)
     if is_own and not origin.newer_fields:
         return parameters.decode(body, wrap)
     try:
@@ -68,8 +65,9 @@ def read_arguments(
             reading = _read_as_earlier_sdk(parameters, body, sender, wrap)
         else:
             reading = read_by_name(parameters, body, sender, wrap)
-            if loss := loss_of(sender, own, origin.retired, body, reading.value):
-                raise InvalidValue(loss)
+            loss = loss_of(sender, own, origin.retired, body, reading.value)
+            if problem := loss or misreading_of(parameters, body, sender, own):
+                raise InvalidValue(problem)
     except InvalidValue as error:
         # A sender that waits for the answer, or that has not declared its types, is judged by the version in use.
         is_judged_by_sender = sender.digest and definition.misfits_wait and not sender.is_answered
@@ -80,12 +78,18 @@ def read_arguments(
     return reading.arguments
 
 
+def _has_same_types(sender: Declaration, own: Declaration) -> bool:
+    return sender is own or (sender.types == own.types if sender.has_details else sender.digest == own.digest)
+
+
 def loss_of(
     sender: Declaration, own: Declaration, retired: Container[tuple[str, str]], content: bytes, value: Any
 ) -> str | None:
     """Describe what ``value`` has lost of the ``content`` that it was read from. See `lost_member` for the others."""
     if name := lost_member(sender, own, retired, content, value):
         return f"this version would ignore the field `{name[:80]}`"
+    if name := field_with_other_bytes(sender, own, content):
+        return f"the field `{name[:80]}` has bytes in only one of the two versions"
     orders = dict(own.arrays)
     for kind, written in sender.arrays:
         for sent, read in zip(written, orders.get(kind, ()), strict=False):

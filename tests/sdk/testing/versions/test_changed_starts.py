@@ -8,7 +8,13 @@ import pydantic
 import pytest
 
 from holdfast import Context, RetryableError, Service, TerminalError, Workflow, WorkflowContext
+from holdfast._handler.attempt import inputs
+from holdfast._handler.journal.rules import FIT_RULES
 from holdfast.testing import Engine, SyncEngine
+from holdfast_cluster.core.ingress import ingress
+from holdfast_partition_processor.catalog.catalog import ResolvedHandler
+from holdfast_partition_processor.invoker.attempt import attempt_opening
+from holdfast_proto.protocol_pb2 import InputCommandMessage
 from tests.sdk.testing.scrambled_codec import Scrambled
 
 
@@ -212,6 +218,91 @@ async def test_a_retry_a_reset_and_the_failure_handler_get_the_same_arguments() 
         await engine.reset(client.run["k"], from_step=1, force=True)
         await engine.advance("1h")
     assert seen == [(who, "ada", "EUR") for who in ("run", "run", "failed", "run", "failed")]
+
+
+# ---------------------------------------------------------------- runs that a node of 0.10.0 has stored
+
+
+async def start_as_stored(engine: Engine, client: Carts, start_shape: str, argument: Any) -> None:
+    """Start a run whose Input has no declaration, but the handler's shape and beside it the client's."""
+    stored = InputCommandMessage(start_shape=start_shape).SerializeToString()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ResolvedHandler, "declared", lambda *_, **__: stored)
+        patch.setattr(ingress, "accepted_shape", lambda declared, _: declared)
+        await client.start(engine, "signal", argument)
+    await engine.settle()
+
+
+@pytest.fixture(params=[FIT_RULES - 1, FIT_RULES], ids="rules {}".format)
+def rules(request, monkeypatch) -> None:
+    by_format = dict.fromkeys(attempt_opening.SDK_RULES_BY_FORMAT, request.param)
+    monkeypatch.setattr(attempt_opening, "SDK_RULES_BY_FORMAT", by_format)
+
+
+@pytest.mark.usefixtures("rules")
+@pytest.mark.parametrize(
+    ("imported", "served", "start_shape", "argument", "expected"),
+    [
+        (name, name_and_option, "*", "ada", ["ada", "EUR"]),
+        (mapping, mapping_and_option, "*", {"data": {}, "force": True}, [{"data": {}, "force": True}, False]),
+        (price_and_option, price, "order,plan", Price(500), [500]),
+    ],
+)
+async def test_a_stored_run_is_read_in_its_clients_shape_also_in_a_replay(
+    imported, served, start_shape, argument, expected
+) -> None:
+    client = Carts(imported)
+    async with Engine([Carts(served).workflow]) as engine:
+        await start_as_stored(engine, client, start_shape, argument)
+        await engine.crash()
+        assert await engine.attach(client.run["k"]) == expected
+
+
+@pytest.mark.usefixtures("rules")
+async def test_a_stored_run_that_an_earlier_sdk_has_begun_in_the_handlers_shape_keeps_its_value() -> None:
+    client = Carts(mapping)
+    async with Engine([Carts(mapping_and_option).workflow]) as engine:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(inputs, "_starts_in_other_shape", lambda *_: False)
+            await start_as_stored(engine, client, "*", {"data": {"id": 7}, "force": True})
+        await engine.crash()
+        assert await engine.attach(client.run["k"]) == [{"id": 7}, True]
+
+
+async def test_a_stored_run_keeps_the_shape_that_an_earlier_sdk_has_recorded_through_a_reset() -> None:
+    seen: list[Any] = []
+
+    async def served(ctx: WorkflowContext, data: dict[str, Any], force: bool = False) -> None:
+        seen.append((data, force))
+        await ctx.sleep("1h")
+
+    def choose_own_shape(core: Any, _: Any) -> bool:
+        core.journal.create_readings().note_shape("input", "data,force")
+        return False
+
+    client = Carts(mapping)
+    async with Engine([Carts(served).workflow]) as engine:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(inputs, "_starts_in_other_shape", choose_own_shape)
+            await start_as_stored(engine, client, "*", {"data": {"id": 7}, "force": True})
+        await engine.kill(client.run["k"])
+        await engine.reset(client.run["k"], from_step=1, force=True)
+        await engine.settle()
+        await engine.crash()
+        await engine.attach(client.run["k"])
+    assert len(seen) > 2
+    assert seen == [({"id": 7}, True)] * len(seen)
+
+
+async def test_the_clients_shape_of_a_stored_run_counts_only_between_one_parameter_and_several() -> None:
+    async def not_yet(ctx: WorkflowContext, data: dict[str, Any], force: bool = False) -> Any:
+        raise RetryableError("not yet")
+
+    client = Carts(mapping)
+    async with Engine([Carts(not_yet).workflow]) as engine:
+        await start_as_stored(engine, client, "*", {"data": {"id": 7}})
+        await engine.deploy([client.workflow], take_over=True)
+        assert await engine.attach(client.run["k"]) == [{"id": 7}]
 
 
 def test_a_target_in_another_namespace_keeps_its_declaration() -> None:

@@ -15,6 +15,18 @@ def order_class(**fields: Any) -> type:
     return make_dataclass("Order", [(name, type(each), field(default=each)) for name, each in fields.items()])
 
 
+def tuple_class(*names: str) -> type:
+    return NamedTuple("Order", [(name, int) for name in names])
+
+
+def checked(kind: type) -> type:
+    def refuse(order: Any) -> None:
+        if order.cents > 100:
+            raise ValueError("too much")
+
+    return make_dataclass("Order", [], bases=(kind,), namespace={"__post_init__": refuse})
+
+
 Carrier, Carriers = enum.Enum("Carrier", {"POST": "post"}), enum.Enum("Carrier", {"POST": "post", "BIKE": "bike"})
 
 
@@ -28,6 +40,9 @@ CHANGES = {
     "added field": Change(order_class(cents=0), order_class(cents=0, currency="EUR")(500, "JPY"), waits=True),
     "added field at its default": Change(order_class(cents=0), order_class(cents=0, currency="EUR")(500), waits=False),
     "renamed field": Change(order_class(cents=0, discount=0), order_class(cents=0, rebate=0)(500, 300), waits=True),
+    "text to bytes": Change(order_class(scan=b""), order_class(scan="")("YWJj"), waits=True),
+    "added validator": Change(checked(order_class(cents=0)), order_class(cents=0)(500), waits=True),
+    "reordered tuple": Change(tuple_class("id", "cents"), tuple_class("cents", "id")(500, 7), waits=True),
     "enum member": Change(order_class(by=Carrier.POST), order_class(by=Carriers.POST)(Carriers.BIKE), waits=True),
 }
 
@@ -117,11 +132,9 @@ async def test_a_value_is_read_without_loss_or_waits_for_code_that_fits(way, sen
     async def decline(ctx: Context, order: own.kind) -> None:
         raise TerminalError("declined")
 
-    async with Engine([*(own if way == "schedule" else other).services, web], replay="never") as engine:
+    async with Engine([*other.services, web], replay="never") as engine:
         if way == "schedule":
             await engine.schedule("daily", own.bill, every="1d", input=value)
-            for release in (other, own, other):  # Thus an added field is reverted, and not retired.
-                await engine.deploy([*release.services, web])
             await engine.advance("1d")
         elif way == "failure handler":
             await engine.send(decline, value)
@@ -147,6 +160,25 @@ async def test_a_reader_of_many_inputs_may_have_a_narrower_class_of_its_own(way)
         await (subscriber(engine, own, order) if way == "subscriber" else engine.send(decline, order))
         await engine.advance(5)
     assert seen == [other.kind(500)]
+
+
+async def test_a_sent_update_that_the_run_lacks_waits_for_a_release_that_has_it():
+    seen, order = [], CHANGES["added field"].value
+    own, other = Release(type(order), seen), Release(type(order), seen)
+
+    @own.services[1].update
+    def replace(ctx: WorkflowContext, orders: list[Any], order: own.kind) -> None:
+        orders[:] = [order]
+
+    async with Engine(other.services, replay="never") as engine:
+        await engine.send(other.run["k"])
+        await engine.settle()
+        await engine.deploy(own.services)
+        await engine.send(replace["k"], order)
+        await engine.advance(5)
+        await engine.deploy(own.services, take_over=True)
+        await engine.advance("1h")
+    assert seen == [order]
 
 
 async def test_the_failure_handler_of_an_invalid_input_does_not_wait():

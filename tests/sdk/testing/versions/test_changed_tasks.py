@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import pydantic
 import pytest
 
-from holdfast import Context, IngressError, RetryableError, RetryPolicy, Service, TerminalError, outbox
+from holdfast import Context, IngressError, Limit, RetryableError, RetryPolicy, Service, TerminalError, outbox
 from holdfast._calls.declaration import declaration_of
 from holdfast._handler.attempt.inputs import _is_outdated
 from holdfast.testing import Engine, HandlerFailed
@@ -104,6 +104,37 @@ async def test_a_job_that_does_not_fit_supersedes_no_valid_one():
     async with Engine([jobs]):
         with pytest.raises(IngressError, match="needs a"):
             await task.asend()
+
+
+@pytest.mark.parametrize(
+    "options", [lambda x: {"debounce": 5, "per": x}, lambda x: {"limit": Limit(1, f"user:{x}")}], ids=["per", "limit"]
+)
+async def test_a_running_handlers_send_gets_the_template_of_its_own_version(options):
+    seen = []
+
+    def app(template, export):
+        jobs = Service("jobs")
+        task = jobs.task(name="export", **options(template))(export)
+
+        @jobs.handler
+        async def relay(ctx: Context) -> None:
+            await ctx.sleep(60)
+            ctx.send(task, 7)
+
+        return jobs
+
+    def before(user: int) -> None:
+        seen.append(user)
+
+    def after(user: int, kind: str = "pdf") -> None:
+        seen.append(user)
+
+    async with Engine([app("{input}", before)]) as engine:
+        await engine.send_by_name("jobs", "relay")
+        await engine.settle()
+        await engine.deploy([app("{input.user}", after)])
+        await engine.advance("1h")
+    assert seen == [7]
 
 
 @pytest.mark.parametrize("caller", ["call", "send", "handler's call", "handler's send"])

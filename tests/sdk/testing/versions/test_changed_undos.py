@@ -9,9 +9,11 @@ import pytest
 
 from holdfast import Context, TerminalError, Workflow, WorkflowContext, saga
 from holdfast._handler.attempt.environment import AttemptEnvironment
+from holdfast._handler.journal.rules import FIT_RULES
 from holdfast._handler.sameness.texts import checksums_of
 from holdfast.replaying import replay
 from holdfast.testing import Engine, HandlerFailed
+from holdfast_partition_processor.invoker.attempt import attempt_opening
 from tests.sdk.testing.recordings import app, recording
 from tests.sdk.testing.steps.test_step_identity import run_across
 
@@ -160,11 +162,24 @@ def test_an_offline_replay_notices_it_and_a_codec_hides_the_checksums(codec):
     assert (checksum in recorded.SerializeToString()) == (codec is None)
 
 
-async def test_a_served_app_warns_and_goes_on(monkeypatch, caplog):
+@pytest.fixture
+def as_served(monkeypatch):
     monkeypatch.setattr(
         "holdfast.testing._app.AttemptEnvironment",
         lambda *args, is_strict, **options: AttemptEnvironment(*args, **options),
     )
+
+
+@pytest.mark.usefixtures("as_served")
+async def test_a_served_app_stops_before_the_undo_too():
+    with pytest.raises(HandlerFailed, match=CHANGED):
+        await run_across(paying(plain), paying(prefixed))
+
+
+@pytest.mark.usefixtures("as_served")
+async def test_a_served_app_warns_and_goes_on_under_earlier_rules(monkeypatch, caplog):
+    rules = dict.fromkeys(attempt_opening.SDK_RULES_BY_FORMAT, FIT_RULES - 1)
+    monkeypatch.setattr(attempt_opening, "SDK_RULES_BY_FORMAT", rules)
     assert await run_across(paying(plain), paying(prefixed)) == "rejected"
     assert CHANGED in caplog.text
 

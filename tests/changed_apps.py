@@ -12,11 +12,12 @@ from tests.changed_signatures import CALLS_OF_HANDLERS, CHANGES, FAILS, TYPES, W
 KINDS = ("task", "handler", "object", "workflow")
 OTHER = {"old": "new", "new": "old"}
 HEAD = """
-from holdfast import Context, ObjectContext, RetryPolicy, Service, VirtualObject, Workflow, WorkflowContext
+from holdfast import Context, Event, ObjectContext, RetryPolicy, Service, TerminalError, VirtualObject
+from holdfast import Workflow, WorkflowContext, WorkflowSharedContext
 
 options = dict(retry=RetryPolicy(max_attempts=1), on_max_attempts="fail", **{options!r})
 task, handler, objects = Service("task", **options), Service("handler", **options), VirtualObject("object", **options)
-services, callees = {{}}, {{}}
+services, callees, failing = {{}}, {{}}, VirtualObject("web_failing_{release}")
 
 def given(*args, **kwargs):
     return args, kwargs
@@ -24,7 +25,7 @@ def given(*args, **kwargs):
 def prepare(kind, name, key):
     "Return the target and the arguments of a send."
     target, call = callees[kind, name]
-    return target[key] if kind in ("object", "workflow") else target, *call()
+    return target(key), *call()
 """
 CALLEE = """
 service = {service}
@@ -34,7 +35,7 @@ services[service.name] = service
 {definition}{parameters}) -> str:
     return {record}{label!r}, repr([{names}]))
 
-callees[{kind!r}, {name!r}] = callee, lambda: given({call})
+callees[{kind!r}, {name!r}] = lambda key, callee=callee: callee{key}, lambda: given({call})
 """
 _FORMS = {
     "task": ("task", "task", "def callee("),
@@ -75,7 +76,8 @@ class Callee(NamedTuple):
             decorator=decorator,
             definition=definition,
             parameters=getattr(change, release),
-            names=", ".join(_names(change, release)),
+            names=", ".join(names_of(change, release)),
+            key="[key]" if self.kind in ("object", "workflow") else "",
             record="note(" if self.kind == "task" else "await ctx.run(note, ",
             call=getattr(change, f"{release}_call"),
         )
@@ -101,7 +103,13 @@ def source_of(release, callees, **options):
     types = dict.fromkeys(getattr(each.change, f"{release}_types") for each in callees)
     imports = IMPORTS if any(types) else ""
     return "\n".join(
-        (TYPES, imports, HEAD.format(options=options), *types, *(each.source(release) for each in callees))
+        (
+            TYPES,
+            imports,
+            HEAD.format(options=options, release=release),
+            *types,
+            *(each.source(release) for each in callees),
+        )
     )
 
 
@@ -111,21 +119,21 @@ def _common_names():
 
 
 @cache
-def _names_of(change, release):
+def _module_of(change, release):
     """Return the classes of a release of this row, and a function ``bind`` that returns its arguments by name."""
     source = f"{getattr(change, f'{release}_types')}\ndef bind({getattr(change, release)}): return locals()"
     return evaluate("globals()", source, **_common_names())
 
 
-def _names(change, release):
-    return list(inspect.signature(_names_of(change, release)["bind"]).parameters)
+def names_of(change, release):
+    return list(inspect.signature(_module_of(change, release)["bind"]).parameters)
 
 
 @cache
 def _outcome(change, sender, worker):
-    names = _names_of(change, worker)
+    names = _module_of(change, worker)
     if sender == worker:
         arguments = evaluate(f"bind({getattr(change, f'{sender}_call')})", "", **names)
-        return repr([arguments[name] for name in _names(change, worker)])
+        return repr([arguments[name] for name in names_of(change, worker)])
     text = getattr(change, f"on_{worker}")
     return text if text in (WAITS, FAILS) else repr(evaluate(f"[{text}]", "", **names))

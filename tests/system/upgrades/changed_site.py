@@ -17,6 +17,7 @@ from benchmarks.harness.processes import Process
 from holdfast import SyncClient, outbox
 from tests.changed_apps import OTHER, Callee, source_of
 from tests.changed_signatures import FAILS, WAITS
+from tests.changed_ways import STORED
 from tests.cluster.real_node import run_cli
 from tests.waiting import eventually
 
@@ -25,72 +26,140 @@ REFUSED = "refused"
 """The outcome of a send that has raised, or whose row the outbox keeps."""
 _MISFIT = re.compile("is not valid: |does not fit: |a value has the field `")
 PROGRAM = """
-import os, sqlite3, sys
+import os, sqlite3, sys, time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from holdfast import IngressError, SyncClient, outbox, serve
 
 web, client = Service("web_" + RELEASE), SyncClient()
+Send = tuple[str, str, str, str, float]
 
 def note(label, arguments):
     with open(os.environ["LEDGER"], "a") as ledger:
         ledger.write(f"{label} {arguments}\\n")
     return arguments
 
-def options_of(kind, key, delay):
-    return ({"idempotency_key": key} if kind in ("task", "handler") else {}) | ({"delay": delay} if delay else {})
+def offer(key: str, awakeable: str) -> None:
+    Path(os.environ["LEDGER"]).with_name(key).symlink_to(awakeable)
 
-def is_accepted(sender, kind, name, key, delay):
+def begin_wait(sender, kind, name, key, delay):
+    "Start the run that waits for a message, and return the id of its awakeable."
+    target, offered = prepare(kind, name, key)[0], Path(os.environ["LEDGER"]).with_name(key)
+    client.send(target[0] if kind == "event" else target)
+    while kind == "awakeable" and not offered.is_symlink():
+        time.sleep(0.05)
+    return key, str(offered.readlink()) if kind == "awakeable" else ""
+
+def begin_waits(sends: list[Send]) -> dict[str, str]:
+    with ThreadPoolExecutor(8) as threads:
+        return dict(threads.map(lambda each: begin_wait(*each), [e for e in sends if e[1] in ("awakeable", "event")]))
+
+def options_of(kind, key, delay):
+    has_no_key = kind in ("task", "handler", "batch")
+    return ({"idempotency_key": key} if has_no_key else {}) | ({"delay": delay} if delay else {})
+
+def deliver(via, signal, awakeables, sender, kind, name, key, delay):
+    "Send in one of the ways that a client and a context have in common."
+    target, args, kwargs = prepare(kind, name, key)
+    if sender.endswith("or_start"):
+        signal(target.or_start(target, *args, **kwargs), "unread", 1)
+    elif kind == "signal":
+        signal(target, "value", *args)
+    elif kind == "awakeable":
+        via.resolve_awakeable(awakeables[key], *args)
+    elif kind in ("subscriber", "event"):
+        via.publish(target[1] if kind == "event" else target, *args)
+    elif kind in ("state", "promise"):
+        via.send(target)
+    else:
+        via.options(**options_of(kind, key, delay)).send(target, *args, **kwargs)
+
+def call_until_accepted(key, target, args, kwargs):
+    while True:
+        try:
+            return client.options(idempotency_key=key, timeout=2).call(target, *args, **kwargs)
+        except TerminalError:
+            return None
+        except TimeoutError:
+            if any(each.idempotency_key == key for each in client.invocations(service="handler", search=key)):
+                return None
+
+def is_accepted(awakeables, sender, kind, name, key, delay):
     target, args, kwargs = prepare(kind, name, key)
     try:
         if sender == "task":
             target.options(**options_of(kind, key, delay)).send(*args, **kwargs)
-        elif sender == "client":
-            client.options(**options_of(kind, key, delay)).send(target, *args, **kwargs)
-        else:
+        elif sender == "ingest":
             with client.ingest(key) as producer:
                 producer.options(offset=0).send(target, *args, **kwargs)
+        elif sender == "client's call":
+            call_until_accepted(key, target, args, kwargs)
+        elif sender == "schedule":
+            signature = target.definition.parameters.signature
+            values = dict(signature.bind(*args, **kwargs).arguments)
+            given = [*values.values()] if len(signature.parameters) < 2 else [values]
+            client.schedule(key, target, every="3650d", **{"input": each for each in given})
+        else:
+            deliver(client, client.signal, awakeables, sender, kind, name, key, delay)
     except IngressError as error:
         if error.code != 400:
             raise
         return False
     return True
 
-def send_directly(sends):
+def send_directly(sends: list[Send], awakeables: dict[str, str]) -> list[str]:
     with closing(sqlite3.connect(os.environ["OUTBOX"], timeout=60)) as db, db:
         for sender, kind, name, key, delay in sends:
             if sender == "outbox":
                 target, args, kwargs = prepare(kind, name, key)
                 outbox.options(**options_of(kind, key, delay)).send(db, target, *args, **kwargs)
-    direct = [each for each in sends if each[0] not in ("outbox", "handler")]
+    direct = [each for each in sends if not each[0].startswith(("outbox", "handler"))]
     with ThreadPoolExecutor(8) as threads:
-        accepted = list(threads.map(lambda each: is_accepted(*each), direct))
+        accepted = list(threads.map(lambda each: is_accepted(awakeables, *each), direct))
     return [each[3] for each, is_in in zip(direct, accepted) if not is_in]
 
-@web.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="fail")
-async def send(ctx: Context, sends: list[tuple[str, str, str, str, float]]) -> list[str]:
-    "Return the keys of the sends that were refused."
-    for sender, kind, name, key, delay in sends:
-        if sender == "handler":
-            target, args, kwargs = prepare(kind, name, key)
-            ctx.options(**options_of(kind, key, delay)).send(target, *args, **kwargs)
-    return await ctx.run(send_directly, sends)
+@web.handler
+async def call(ctx: Context, kind: str, name: str, key: str) -> None:
+    target, args, kwargs = prepare(kind, name, key)
+    await ctx.options(idempotency_key=key).call(target, *args, **kwargs)
 
-serve([web] if sys.argv[1] == "web" else [*services.values()])
+@web.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="fail")
+async def send(ctx: Context, sends: list[Send]) -> list[str]:
+    "Return the keys of the sends that were refused."
+    awakeables = await ctx.run(begin_waits, sends)
+    for each in sends:
+        if each[0] == "handler's call":
+            ctx.send(call, *each[1:4])
+        elif each[0].startswith("handler"):
+            deliver(ctx, ctx.send_signal, awakeables, *each)
+    return await ctx.run(send_directly, sends, awakeables)
+
+serve([web, *[failing] * bool(failing.handlers)] if sys.argv[1] == "web" else [*services.values()])
 """
 
 
 class Send(NamedTuple):
     moment: str  # What the deployment was like when it was made.
     release: str  # That of its sender.
-    sender: str  # "task", "client", "handler", "outbox" or "ingest".
+    sender: str  # One of `tests.changed_ways.SENDERS`.
     callee: Callee
 
     def __repr__(self):
         return f"{self.callee} by {self.sender} of {self.release}, {self.moment}"
 
-    def outcome_on(self, release):
-        return self.callee.outcome(self.release, release)
+    def outcomes_on(self, release):
+        """Return the table's outcome, and those that the manual allows in its place."""
+        outcome = self.callee.outcome(self.release, release)
+        if outcome is WAITS and self.sender == "client's call":  # Its caller can react.
+            return {WAITS, FAILS, REFUSED}
+        # A schedule is not created if only one of the releases takes a body.
+        return {outcome, REFUSED} if self.sender == "schedule" and not self._always_has_body else {outcome}
+
+    @property
+    def _always_has_body(self):
+        change = self.callee.change
+        return all((change.old_call, change.new_call)) and "bytes" not in change.old + change.new
 
 
 class Worker(NamedTuple):
@@ -108,11 +177,12 @@ class Site:
     def __init__(self, stack, directory, callees, senders, *, options, nodes=1, sender=None, node=None, worker=None):
         directory.mkdir()
         self._stack, self._directory, self._callees, self._senders = stack, directory, callees, senders
-        self._worker_code, self._versions = worker or {}, itertools.count(1)
+        self._sender_code, self._worker_code, self._versions = sender or {}, worker or {}, itertools.count(1)
         self.workers = {}
         """By release, the worker that runs."""
         self._sends, self._refused, self._ends = {}, set(), {}  # Each is by key.
-        self._released = set()
+        self._written = {}  # By release and callee, the keys that have a stored value which no send has read.
+        self._numbers = itertools.count()
         self._keys = {}  # By invocation id.
         settings = ["node.partitions=3", "workers.grace=1s"]
         self._cluster = Cluster(directory, [Machine(environment=node or {})] * nodes, settings=settings)
@@ -126,7 +196,6 @@ class Site:
         for release in OTHER:
             source = f"RELEASE = {release!r}\n{source_of(release, callees, **options)}{PROGRAM}"
             (directory / f"{release}.py").write_text(source)
-            self._serve(f"web-{release}", release, "web", sender or {})
 
     def _start(self, name, arguments, code):
         addresses = ",".join(self._cluster.grpc)
@@ -156,8 +225,10 @@ class Site:
     def start_worker(self, release, *, ramp=None):
         version = f"app-{next(self._versions)}"
         code = self._worker_code | ({} if ramp is None else {"HOLDFAST_RAMP": str(ramp)})
-        self._released.add(release)
         self.workers[release] = Worker(release, version, self._serve(version, release, "worker", code))
+        if version == "app-1":  # A web process names failure handlers, which must be registered first.
+            for each in OTHER:
+                self._serve(f"web-{each}", each, "web", self._sender_code)
 
     def stop_worker(self, release):
         """Until the version counts as vacant, all its sends wait, so outcomes would depend on timing."""
@@ -172,13 +243,33 @@ class Site:
         for service in dict.fromkeys(each.service for each in self._callees):
             self.command("services", "pause" if is_held else "resume", service)
 
+    def write_values(self, release, count):
+        """Let the worker of this release store the values for ``count`` sends to each callee that reads one."""
+        assert [*self.workers] == [release]
+        written = []
+        for callee in (each for each in self._callees if each.kind in STORED):
+            keys = self._written[release, callee] = [f"send-{next(self._numbers)}" for _ in range(count)]
+            written += (
+                self._client.send_by_name(callee.service, f"write_{callee.change.name}", key=each) for each in keys
+            )
+        for each in written:
+            each.result()
+
+    def _key_for(self, send):
+        if send.callee.kind not in STORED:
+            return f"send-{next(self._numbers)}"
+        keys = self._written.get((send.release, send.callee))
+        return keys.pop() if keys else None
+
     def send(self, release, moment, *, delay=0):
         """Send to each callee from this release, and wait until the nodes have all that they accept."""
         sends = [Send(moment, release, how, each) for each in self._callees for how in self._senders(each)]
-        by_key = {f"send-{number}": each for number, each in enumerate(sends, len(self._sends))}
+        by_key = {key: each for each in sends if (key := self._key_for(each))}
         self._sends |= by_key
         orders = [(each.sender, each.callee.kind, each.callee.change.name, key, delay) for key, each in by_key.items()]
         self._refused |= set(self._client.call_by_name(f"web_{release}", "send", orders, timeout=SECONDS_MAX))
+        for key in (key for key, each in by_key.items() if each.sender == "schedule" and key not in self._refused):
+            self.command("schedules", "run-now", key)
         # A record of `ingest` has no idempotency key, but a callee gets only one in a round.
         records = {each.callee.names: key for key, each in by_key.items() if each.sender == "ingest"}
         earlier = set(self._keys)
@@ -190,11 +281,22 @@ class Site:
                 self._keys[each.id] = each.key or each.idempotency_key or records[each.service, each.handler]
             return sorted(self._keys.values()) == sorted(self._sends.keys() - self._refused)
 
-        eventually(have_arrived, "the sends have arrived", SECONDS_MAX)
+        try:
+            eventually(have_arrived, "the sends have arrived", SECONDS_MAX)
+        except AssertionError as error:
+            counts = Counter([*self._keys.values(), *self._refused])
+            error.add_note(
+                "\n".join(f"{each}: {counts[key]} times" for key, each in by_key.items() if counts[key] != 1)
+            )
+            raise
 
     def _invocations(self):
         """Yield the newest first, and read only as many pages as the caller takes."""
-        return (each for each in self._client.invocations() if not each.service.startswith("web_"))
+        names = {each.names for each in self._callees}
+        found = (
+            each for each in self._client.invocations() if (each.service, each.handler) in names and not each.unconsumed
+        )
+        return (each for each in found if each.service != "batch" or each.idempotency_key)  # Not a batch's own run.
 
     def settle(self):
         """Return each send's arguments, WAITS, FAILS or REFUSED, once a running version has tried them all."""

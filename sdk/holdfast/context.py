@@ -871,8 +871,8 @@ class SharedContext(Context):
         """Read the value stored under ``name``, or ``default`` if there is none. ``type`` is the value's type, or a
         `Serde`.
 
-        A later ``ctx.set`` of this name pauses the run if this type would lose a subclass's fields or a key, or if it
-        is ``bytes | None`` and the value is ``b"null"``, which would be read as ``None``.
+        If the stored value does not fit the type, the invocation waits for code that fits. A later ``ctx.set`` of this
+        name pauses the run if this type can't read the new value, or would lose a part of it.
         """
 
     @abstractmethod

@@ -20,6 +20,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from holdfast._handler.attempt.environment import AttemptEnvironment
+from holdfast._handler.attempt.newer_fields import ANY_RENAMED_FIELD
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.replay.replay import End as End
 from holdfast._handler.replay.replay import Line as Line
@@ -172,6 +173,7 @@ async def _replay(
         node_time_ms=wall_clock_ms(),
         awakeables=invocation.awakeables,
         name_seed=invocation.name_seed,
+        lost_fields=[ANY_RENAMED_FIELD],
         resets=[each.point for each in invocation.resets if each.HasField("point")],
     )
     run = Replay(definition, opening, AttemptEnvironment(loop, StepExecutor(loop, threads), threads, codec=codec))

@@ -25,13 +25,13 @@ from typing import Any, Generic, Protocol, TypeVar, get_origin, runtime_checkabl
 import msgspec
 import msgspec.inspect
 
-from holdfast._values.changes import SCALARS, LossyValue, check_for, rebuilds_with_code
+from holdfast._values.changes import SCALARS, LossyValue, cached_by_class, check_for, rebuilds_with_code
 from holdfast._values.dates import SCHEMA_FORMATS, standard_date_class
 from holdfast._values.hints import is_exact_hint
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
-from holdfast._values.mode import MODE
+from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.nested_bytes import BINARY, holds_bytes
-from holdfast._values.notes import noted, restored
+from holdfast._values.notes import Remarks, noted, remarked
 from holdfast._values.open_types import Kept, check_kept, kept_by
 from holdfast._values.order import Encoder
 from holdfast._values.parts import BUILTINS, container_of, is_plain_json, place_of_error
@@ -43,7 +43,9 @@ from holdfast._values.pydantic_serde import (
     is_pydantic,
     validate_model,
 )
+from holdfast._values.reading import read_with_note
 from holdfast._values.subclasses import check_own_fields, holds_subclass
+from holdfast._values.unions import as_text, is_lookalike
 from holdfast._values.unset_fields import MARK, read_with_unset
 from holdfast.errors import InvalidValue
 from holdfast_proto.values.notes import BASE64_MARK, NOTE_ENDINGS
@@ -90,9 +92,10 @@ class Serde(Protocol[T]):
     several types or an excluded field. A value that JSON can't hold at all, such as a DataFrame, also comes back
     unchanged.
 
-    **Keys and time zones.** If a value has a ``ZoneInfo``, or a dict whose keys are numbers, UUIDs or dates, its JSON
-    ends in white space that notes this. HTTP callers don't get it. A datetime keeps only its offset if its zone is of
-    another class, is unknown to the reader's system, or has changed its rules for that time.
+    **Keys and time zones.** If a value has a ``ZoneInfo``, or a dict whose keys are numbers, UUIDs, dates or times, its
+    JSON ends in white space that notes this. So may a string that looks like one of those. HTTP callers don't get the
+    note. A datetime keeps only its offset if its zone is of another class, is unknown to the reader's system, or has
+    changed its rules for that time.
 
     **Tables** are recorded as compressed Arrow, and the size limit applies to the compressed form. NumPy arrays, and
     pandas' columns of the types ``object`` and ``category``, are not compressed.
@@ -225,7 +228,7 @@ class JsonSerde(Generic[T]):
 
     def deserialize(self, data: bytes) -> T:
         value = read_with_unset(data, self._read) if self.reads_models and data.find(MARK) >= 0 else self._read(data)
-        return restored(value, self.type_hint, data) if data.endswith(NOTE_ENDINGS) else value
+        return read_with_note(self, value, data) if data.endswith(NOTE_ENDINGS) else value
 
     def _read(self, data: bytes) -> T:
         try:
@@ -283,17 +286,41 @@ class _OwnClassSerde(JsonSerde[Any]):
         self._is_message = is_message
         self._encode = _TYPED_ENCODER.in_order
 
+    def serialize(self, value: Any) -> bytes:
+        data = JsonSerde.serialize(self, value)  # pyright: ignore[reportUnknownMemberType]
+        return as_text(data) if is_lookalike(value) else data
+
     def _noted(self, value: Any, data: bytes) -> bytes:
         if MODE.get().refuses_losses:
-            check_own_fields(value, _serde_if_any, lambda part: _marked(part, self._encode(part)[0]))
-        return noted(value, _marked(value, data), has_subclass=self._is_message and holds_subclass(value))
+            check_own_fields(value, serde_if_any, write_part)
+        data = noted(value, _marked(value, data))
+        return remarked(data, Remarks(has_subclass=True)) if self._is_message and holds_subclass(value) else data
 
 
-def _serde_if_any(kind: type) -> Serde[Any] | None:
+def loss_in_own_fields(value: Any) -> str:
+    """Describe what a reader that names the value's own classes would lose; empty if nothing."""
+    if type(value) in SCALARS or is_plain_json(value, BUILTINS):
+        return ""
+    try:
+        with in_mode(Mode.unchecked):
+            check_own_fields(value, serde_if_any, write_part)
+    except LossyValue as error:
+        return str(error)
+    return ""
+
+
+def write_part(part: Any) -> bytes:
+    """Return the JSON of a part of a value that was written without a declared type."""
+    return _marked(part, _TYPED_ENCODER.in_order(part)[0])
+
+
+@cached_by_class
+def serde_if_any(kind: Any) -> Serde[Any] | None:
+    """Return the serde for a class, or None if no reader can name it."""
     try:
         return serde_for(kind)
     except (InvalidValue, NameError):
-        return None  # No reader can name this class.
+        return None
 
 
 def _marked(value: Any, data: bytes) -> bytes:
@@ -354,7 +381,7 @@ def serde_of(value: object) -> Serde[Any]:
 
 
 def serde_of_message(value: object) -> Serde[Any]:
-    """Like `serde_of`, for a signal or the answer to an awakeable, whose reader checks for subclasses."""
+    """Like `serde_of`, for any value but state. Its reader refuses to lose the fields of a subclass."""
     return _BYTES if isinstance(value, BINARY) else _MESSAGE
 
 
@@ -425,7 +452,7 @@ def _check_by_own_classes(value: Any) -> None:
                 if type(member) not in SCALARS:
                     _check_by_own_classes(member)
     elif rebuilds_with_code(kind) and not is_pydantic(kind):  # `dump_model` checks pydantic's classes.
-        serde = _serde_if_any(kind)
+        serde = serde_if_any(kind)
         if serde is not None:
             serde.serialize(value)
 
@@ -530,7 +557,8 @@ def _coerce(value: Any, kind: type) -> Any:
         problem = "expected str, got bytes, which arrive as base64; call `.decode()` on them"
         if MODE.get().refuses_losses:
             raise LossyValue(problem)
-        warnings.warn(problem, stacklevel=2)
+        if not MODE.get().uses_notes:
+            warnings.warn(problem, stacklevel=2)
     return value  # pyright: ignore[reportUnknownVariableType]
 
 

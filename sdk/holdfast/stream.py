@@ -21,6 +21,8 @@ from typing import Generic, Self, TypeVar
 
 from holdfast._calls.wire import from_failure
 from holdfast._client.connection import Connection
+from holdfast._values.placeholder import Placeholder, message_of
+from holdfast.errors import InvalidValue
 from holdfast.serde import Serde
 from holdfast_proto import ingress_pb2 as pb
 
@@ -47,7 +49,7 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
         self._batches = connection.stream(request)
         self._result = pb.InvokeResponse()  # Empty until the last batch arrives.
         self._serde = serde
-        self._ready: deque[tuple[int, T | Rewind]] = deque()
+        self._ready: deque[tuple[int, bytes | Rewind]] = deque()
         self._ended = False
         self.offset = request.offset
         """The position after the last item returned: pass it to ``stream(..., offset=...)``, even in another program,
@@ -62,15 +64,19 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
         return self
 
     async def __anext__(self) -> T | Rewind:
-        """Return the next item. Raises IngressError, or the invocation's TerminalError after the last item."""
+        """Return the next item. Raises IngressError, InvalidValue if the type can't read the item without loss, and the
+        invocation's TerminalError after the last item."""
         if not self._ready and not await self.more():
             raise StopAsyncIteration
-        self.offset, item = self._ready.popleft()
-        return item
+        return self.take()
 
     def take(self) -> T | Rewind:
-        """Return the next buffered item."""
-        self.offset, item = self._ready.popleft()
+        """Return the next buffered item. Raises InvalidValue, and `offset` then stays before that item."""
+        offset, content = self._ready.popleft()
+        item = content if isinstance(content, Rewind) else self._serde.deserialize(content)
+        if type(item) is Placeholder:
+            raise InvalidValue(message_of(item))
+        self.offset = offset
         return item
 
     async def more(self) -> bool:
@@ -84,7 +90,7 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
             for part in batch.parts:
                 if not part.items:
                     self._ready.append((part.offset + 1, Rewind(part.index)))
-                self._ready.extend(enumerate(map(self._serde.deserialize, part.items), part.offset + 1))
+                self._ready.extend(enumerate(part.items, part.offset + 1))
             if batch.HasField("result"):
                 self._ended = True
                 self._result = batch.result

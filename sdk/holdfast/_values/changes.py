@@ -67,12 +67,8 @@ class ChangeCheck:
             pending += type.__subclasses__(kind)
         return None
 
-    def check_subclasses(self, value: Any, data: bytes, read: Callable[[bytes], Any]) -> None:
-        """Raise LossyValue if reading ``data`` loses the fields of a subclass in ``value``, or confuses two classes."""
-        try:
-            restored = read(data)
-        except Exception:  # noqa: BLE001 - whoever reads the value reports that it does not fit its type
-            return
+    def check_subclasses(self, value: Any, restored: Any) -> None:
+        """Raise LossyValue if ``restored`` lacks the fields of a subclass in ``value``, or confuses two classes."""
         with in_mode(Mode.keeping_subclasses):
             for change in _changes(value, restored, "$", compares_values=False, rivals=self._rivals):
                 raise LossyValue(change)

@@ -16,7 +16,7 @@ from uuid import UUID
 from holdfast._values.changes import SCALARS, cached_by_class, field_names
 
 _UNIONS = (Union, UnionType)
-_EXACT = SCALARS | {bytes, bytearray, Decimal, UUID, date, time, timedelta}
+_EXACT = SCALARS | {bytes, bytearray, Decimal, UUID, date, timedelta}
 
 
 def is_open(hint: Any) -> bool:
@@ -30,14 +30,14 @@ def inexact_fields(kind: Any) -> tuple[str, ...]:
 
 
 def is_exact_hint(hint: Any, outer: tuple[Any, ...] = ()) -> bool:
-    """Return whether a type has neither a datetime nor a part that is left open. ``outer`` are its owners."""
+    """Return whether a type has neither a time of day nor a part that is left open. ``outer`` are its owners."""
     kind: Any = get_origin(hint) or hint
     arguments = [each for each in get_args(hint) if each is not Ellipsis]
     if kind is Literal or hint is None:
         return True
     if kind is Annotated or kind in _UNIONS:
         return all(is_exact_hint(each, outer) for each in (arguments[:1] if kind is Annotated else arguments))
-    if not isinstance(kind, type) or issubclass(kind, datetime):
+    if not isinstance(kind, type) or issubclass(kind, datetime | time):
         return False
     if kind in _EXACT or kind in outer or issubclass(kind, Enum):
         return True

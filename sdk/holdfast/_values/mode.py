@@ -37,11 +37,14 @@ class Mode(msgspec.Struct, frozen=True):
 
     def unchecked(self) -> Mode:
         """Return the mode for JSON that no Python type will read."""
-        lenient = replace(self, checks_changes=False, conversions="accept", writes_relationships=False)
-        return lenient.tolerating_losses()
+        return replace(self.accepting_losses(), checks_changes=False, writes_relationships=False)
+
+    def accepting_losses(self) -> Mode:
+        """Return the mode for a value whose loss has been found, and dealt with."""
+        return replace(self, refuses_losses=False, conversions="accept")
 
     def tolerating_losses(self) -> Mode:
-        """Return the mode for a value that must not be refused, such as the result of finished work."""
+        """Return the mode for a step's result that no form keeps, which is then converted with a warning."""
         return replace(self, refuses_losses=False)
 
     def as_release_0_10(self) -> Mode:

@@ -1,8 +1,10 @@
-"""Notes what JSON loses of a value, and restores it: the classes of keys, and the time zones of datetimes.
+"""Notes what JSON loses of a value, and restores it: the classes of keys, and the time zones of datetimes and times.
 
-A note mirrors the value. That of a datetime is the name of its zone. That of any other part is a `_Members`, which
-names members as JSON does, so that a reader may declare other classes than the writer had. A note never overrides a
-declared type: under ``dict[str, int]`` the keys stay text. `holdfast_proto.values.notes` says where a note is stored.
+A note mirrors the value. That of a datetime or a time is the name of its zone. That of any other part is a `_Members`,
+which names members as JSON does, so that a reader may declare other classes than the writer had. A note never overrides
+a declared type: under ``dict[str, int]`` the keys stay text. `holdfast_proto.values.notes` says where a note is stored.
+
+The note of a whole value may also carry `Remarks`, on which `reading` acts.
 """
 
 # These values have any type, so the members of a container are unknown.
@@ -12,9 +14,12 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterable, MutableMapping
-from datetime import date, datetime
+from collections.abc import Collection, Iterable, Iterator, MutableMapping
+from contextlib import suppress
+from datetime import date, datetime, time
 from decimal import Decimal
+from itertools import repeat
+from operator import attrgetter, itemgetter
 from typing import Any, TypeVar, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -24,6 +29,7 @@ import msgspec
 from holdfast._values.changes import SCALARS, LossyValue, cached_by_class, field_names
 from holdfast._values.hints import has_open_keys, hint_of_member, inexact_fields, is_exact_hint, narrowed
 from holdfast._values.mode import MODE
+from holdfast._values.nested_bytes import mark_of
 from holdfast._values.parts import BUILTINS, TEXT, container_of, is_plain_json
 from holdfast.errors import InvalidValue
 from holdfast_proto.values.notes import NOTE_ENDINGS, note_in, with_note, without_note
@@ -34,42 +40,65 @@ NOTE_BYTES_MAX = 8 * 1024 * 1024
 _COMPRESSED_BYTES_MIN = 64
 _COMPRESSED = b"z"
 """The first byte of a compressed note. No other begins with it."""
-_KEY_CLASSES: dict[str, Any] = {"i": int, "f": float, "u": UUID, "D": Decimal, "t": datetime, "d": date}
+_KEY_CLASSES: dict[str, Any] = {"i": int, "f": float, "u": UUID, "D": Decimal, "t": datetime, "d": date, "T": time}
 """By the code that notes contain. The first that a key is an instance of applies."""
 _WITHOUT_NOTE = SCALARS - TEXT
 """A reader may take a string for a datetime, which must not get the zone of its neighbours."""
 _SETS = (set, frozenset)
+_ZONED = (datetime, time)
+_tzinfo = attrgetter("tzinfo")
+_ByKey = str | tuple[tuple[str, str], ...]
+"""What all keys of a dict have in common, or else the text of each key with what it has."""
+
+
+class Remarks(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """What a Python writer says about a whole value."""
+
+    is_text: bool = False
+    """It is a string, although a union may take it for something else; see `unions`."""
+    has_subclass: bool = False
+    """It holds an object whose class adds fields to its base; see `subclasses`."""
+    loss: str = ""
+    """Why a reader would not get the value back. Only what must not be refused is written with a loss."""
+    declared: str = ""
+    """The name of the type under which that happens. If this is empty, it happens under any type with a class."""
 
 
 class _Members(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The note of a dict, a sequence or an object."""
 
-    keys: str | tuple[tuple[str, str], ...] = ""
-    """The code of the class of all keys, or else that of each key that is no text."""
+    keys: _ByKey = ""
+    """The codes of the classes of the keys that are no text."""
     usual: str | _Members | None = None
     others: tuple[tuple[str, str | _Members | None], ...] = ()
-    """The members whose note is not the usual one."""
-    has_subclass: bool = False
-    """Only for a whole message: it holds an object whose class adds fields to its base; see `subclasses`."""
+    """The members whose note is not the usual one. Those of a set are named by their text."""
+    key_zones: _ByKey = ""
+    remarks: Remarks | None = None
 
 
 _Note = str | _Members | None
 _decode = msgspec.msgpack.Decoder(_Note).decode
 
 
-def noted(value: Any, data: bytes, has_subclass: bool = False) -> bytes:
+def noted(value: Any, data: bytes) -> bytes:
     """Return ``data``, the JSON of ``value``, with a note if it needs one. Raises LossyValue."""
     if not MODE.get().uses_notes:
         return data
     note = _note_of(value, set())
-    if has_subclass and not isinstance(note, str):
-        note = msgspec.structs.replace(note or _Members(), has_subclass=True)
     return data if note is None else _with(data, note)
 
 
-def notes_subclass(data: bytes) -> bool:
-    """Return whether `noted` was given ``has_subclass``. Raises InvalidValue."""
-    return data.endswith(NOTE_ENDINGS) and isinstance(note := _note_in(data), _Members) and note.has_subclass
+def remarked(data: bytes, remarks: Remarks) -> bytes:
+    """Return JSON, which may have a note already, with these remarks."""
+    if not MODE.get().uses_notes:
+        return data
+    if not data.endswith(NOTE_ENDINGS):
+        return _with(data, _Members(remarks=remarks))
+    return _with(without_note(data) + mark_of(data), _with_remarks(_note_in(data), remarks))
+
+
+def _with_remarks(note: _Note, remarks: Remarks) -> _Members:
+    return msgspec.structs.replace(note if isinstance(note, _Members) else _Members(usual=note), remarks=remarks)
 
 
 def joined(members: dict[str, bytes]) -> bytes:
@@ -84,6 +113,8 @@ def member_with_note(body: bytes, name: str, member: bytes) -> bytes:
     if not body.endswith(NOTE_ENDINGS) or not isinstance(note := _note_in(body), _Members):
         return member
     own = dict(note.others).get(name, note.usual)
+    if note.remarks is not None and note.remarks.has_subclass:
+        own = _with_remarks(own, Remarks(has_subclass=True))
     return member if own is None else _with(member, own)
 
 
@@ -94,9 +125,13 @@ def _with(data: bytes, note: _Note) -> bytes:
     return with_note(data, packed if len(packed) < _COMPRESSED_BYTES_MIN else _COMPRESSED + zlib.compress(packed))
 
 
-def restored(value: T, hint: Any, data: bytes) -> T:
+def restored(value: T, hint: Any, data: bytes) -> tuple[T, Remarks | None]:
     """Return ``value``, which was just read as ``hint``, with what the note in ``data`` says. Raises InvalidValue."""
-    return cast("T", _restored(value, hint, _note_in(data))) if MODE.get().uses_notes else value
+    if not MODE.get().uses_notes:
+        return value, None
+    note = _note_in(data)
+    remarks = note.remarks if isinstance(note, _Members) else None
+    return cast("T", _restored(value, hint if _has_keys(note) else None, note)), remarks
 
 
 def _note_in(data: bytes) -> _Note:
@@ -118,18 +153,62 @@ def _note_of(value: Any, outer: set[int]) -> _Note:
     kind = value.__class__
     if kind in SCALARS:
         return None
-    if isinstance(value, datetime):
-        return value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+    if isinstance(value, _ZONED):
+        return _zone_of(value) or None
     if names := inexact_fields(kind):
         return None if id(value) in outer else _note_of_object(value, names, outer)
     if (container := container_of(kind)) is dict:
         return _note_of_dict(value, outer)
     if container is list:
+        return _note_of_list(value, outer)
+    return _note_of_set(value, outer) if isinstance(value, _SETS) and not _need_no_notes(value) else None
+
+
+def _note_of_list(value: Any, outer: set[int]) -> _Note:
+    if not _are_alike(value, ()):
         return None if _need_no_notes(value) else _joined("", enumerate(value), outer)
-    if isinstance(value, _SETS):  # A reader can't tell the members apart by their position.
-        notes = {_note_of(member, outer) for member in value}
-        return _Members(usual=note) if len(notes) == 1 and (note := notes.pop()) is not None else None
-    return None
+    return None if (usual := _note_of(value[0], outer)) is None else _Members(usual=usual)
+
+
+def _are_alike(members: Collection[Any], owners: tuple[Any, ...]) -> bool:
+    """Return True if all members surely have one note. Comparing objects field by field spares a call for each."""
+    kinds = set(map(type, members))
+    if len(kinds) != 1:
+        return False
+    kind = kinds.pop()
+    if kind in _ZONED:
+        zones = list(map(_tzinfo, members))
+        return len(set(map(id, zones))) == 1 or not any(issubclass(each, ZoneInfo) for each in set(map(type, zones)))
+    if not (names := inexact_fields(kind)) or kind in owners or hasattr(kind, "_sa_class_manager"):
+        return False
+    columns = (list(map(getattr, members, repeat(name), repeat(None))) for name in names)
+    return all(
+        _are_alike(each, (*owners, kind)) or (len(set(map(type, each))) == 1 and _need_no_notes(each))
+        for each in columns
+    )
+
+
+def _note_of_set(value: Any, outer: set[int]) -> _Note:
+    """A reader can't tell the members apart by their position, so different notes are kept by the members' text."""
+    notes = {member: _note_of(member, outer) for member in value}
+    if len(distinct := set(notes.values())) == 1:
+        return None if (usual := distinct.pop()) is None else _Members(usual=usual)
+    others = [(text, notes[member]) for text, member in _by_text(value) if notes[member] is not None]
+    return _Members(others=tuple(sorted(others, key=itemgetter(0))))
+
+
+def _zone_of(value: Any) -> str:
+    return (value.tzinfo.key or "") if isinstance(value, _ZONED) and isinstance(value.tzinfo, ZoneInfo) else ""
+
+
+def _by_text(members: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+    """Name the members of a set by their JSON, which is the same before and after their notes are applied."""
+    return ((msgspec.json.encode(each, enc_hook=_written_by_hook).decode(), each) for each in members)
+
+
+def _written_by_hook(part: Any) -> Any:
+    """Return the fields of a model. Any other class has no note, and its text may differ between processes."""
+    return _fields(part, field_names(part.__class__))
 
 
 def _note_of_object(value: Any, names: tuple[str, ...], outer: set[int]) -> _Note:
@@ -141,8 +220,10 @@ def _note_of_object(value: Any, names: tuple[str, ...], outer: set[int]) -> _Not
     return _joined("", fields.items(), outer | {id(value)})
 
 
-def _need_no_notes(members: Iterable[Any]) -> bool:
+def _need_no_notes(members: Collection[Any]) -> bool:
     """Return True for the most common members, much faster than `_note_of`."""
+    if SCALARS.issuperset(map(type, members)):
+        return True
     for member in members:
         kind = member.__class__
         if kind is datetime:
@@ -172,12 +253,17 @@ def _note_of_dict(value: Any, outer: set[int]) -> _Note:
             f"a dict has the key {twice[:60]} both as text and as another type, and JSON would keep only one. If it "
             "was read with text as its keys, declare their type, as in dict[int, int]"
         )
-    distinct = set(codes.values())
-    keys = distinct.pop() if len(distinct) == 1 else tuple(pair for pair in codes.items() if pair[1])
-    return _joined(keys, zip(codes, value.values(), strict=True), outer)
+    note = _joined(_by_key(codes), zip(codes, value.values(), strict=True), outer)
+    zones = _by_key(dict(zip(codes, map(_zone_of, value), strict=True)))
+    return msgspec.structs.replace(note, key_zones=zones) if note is not None and zones else note
 
 
-def _joined(keys: str | tuple[tuple[str, str], ...], members: Iterable[tuple[Any, Any]], outer: set[int]) -> _Note:
+def _by_key(texts: dict[str, str]) -> _ByKey:
+    distinct = set(texts.values())
+    return distinct.pop() if len(distinct) == 1 else tuple(pair for pair in texts.items() if pair[1])
+
+
+def _joined(keys: _ByKey, members: Iterable[tuple[Any, Any]], outer: set[int]) -> _Members | None:
     notes = {name: _note_of(member, outer) for name, member in members if member.__class__ not in _WITHOUT_NOTE}
     if not any(notes.values()):
         return _Members(keys) if keys else None
@@ -212,50 +298,97 @@ def _slot(value: Any, name: str) -> Any:
 
 
 def _restored(value: Any, hint: Any, note: _Note) -> Any:
-    """The value is new, so its dicts and objects are changed in place."""
+    """The value is new, so its dicts and objects are changed in place. ``hint`` is None if no key needs it."""
     kind = value.__class__
     if note is None or kind in SCALARS:
         return value
-    if getattr(kind, "__pydantic_root_model__", False):
+    if isinstance(value, _ZONED):
+        zone = note if isinstance(note, str) else note.usual
+        return _in_zone(value, zone) if isinstance(zone, str) else value
+    if _is_root_model(kind):
         note = _Members(usual=note)
     if isinstance(note, str):
-        return _in_zone(value, note) if isinstance(value, datetime) else value
-    hint, others = narrowed(hint, value), dict(note.others)
-
-    def member(name: Any, each: Any) -> Any:
-        own = others.get(_key_text(name), note.usual) if others else note.usual
-        return each if own is None else _restored(each, hint_of_member(hint, name), own)
-
-    if isinstance(value, MutableMapping):
-        items = [(key, member(key, each)) for key, each in value.items()]
-        if note.keys and has_open_keys(hint):
-            codes = dict.fromkeys(value, note.keys) if isinstance(note.keys, str) else dict(note.keys)
-            items = [(_key_of(key, codes.get(key, "")), each) for key, each in items]
-            value.clear()
-        for key, each in items:
-            value[key] = each
-    elif isinstance(value, list | deque):
-        for number, each in enumerate(list(value)):
-            value[number] = member(number, each)
-    elif isinstance(value, (tuple, *_SETS)):
-        return getattr(kind, "_make", kind)([member(number, each) for number, each in enumerate(value)])
-    else:
-        for name, each in _fields(value, field_names(kind)).items():
-            if (changed := member(name, each)) is not each:
+        return value
+    if hint is not None:
+        hint = narrowed(hint, value)
+    if names := inexact_fields(kind):
+        for name, each in _fields(value, names).items():
+            own = dict(note.others).get(name, note.usual) if note.others else note.usual
+            if (changed := _restored(each, _member_hint(hint, name), own)) is not each:
                 _set_field(value, name, changed)
+    elif isinstance(value, MutableMapping):
+        _restore_dict(value, hint, note)
+    elif isinstance(value, list | deque):
+        members = _restored_members(enumerate(value), hint, note)
+        value.clear()
+        value.extend(members)
+    elif isinstance(value, tuple):
+        return getattr(kind, "_make", kind)(_restored_members(enumerate(value), hint, note))
+    elif isinstance(value, _SETS):  # The usual note of a list's members says nothing about the others.
+        return kind(_restored_members(_by_text(value), hint, _Members(others=note.others) if note.others else note))
     return value
 
 
-def _in_zone(value: datetime, name: str) -> datetime:
-    """Keep the offset alone if the zone gives another: its rules have changed, or a validator has moved the time."""
-    if value.tzinfo is None or isinstance(value.tzinfo, ZoneInfo):
+def _restored_members(members: Iterable[tuple[Any, Any]], hint: Any, note: _Members) -> list[Any]:
+    others, usual = dict(note.others), note.usual
+    notes = ((name, each, others.get(_key_text(name), usual) if others else usual) for name, each in members)
+    return [_restored(each, _member_hint(hint, name), own) for name, each, own in notes]
+
+
+def _member_hint(hint: Any, name: Any) -> Any:
+    return None if hint is None else hint_of_member(hint, name)
+
+
+def _restore_dict(value: Any, hint: Any, note: _Members) -> None:
+    if note.usual is not None or note.others:
+        for key, member in zip(list(value), _restored_members(value.items(), hint, note), strict=True):
+            value[key] = member
+    keys = _converted_keys(value, note.keys) if note.keys and has_open_keys(hint) else None
+    if note.key_zones:
+        usual, zones = (note.key_zones, {}) if isinstance(note.key_zones, str) else (None, dict(note.key_zones))
+        keys = [_restored(key, None, usual or zones.get(_key_text(key))) for key in keys or value]
+    if keys is not None:
+        members = dict(zip(keys, value.values(), strict=True))
+        value.clear()
+        value.update(members)
+
+
+def _converted_keys(keys: Collection[Any], codes: _ByKey) -> list[Any]:
+    if not isinstance(codes, str):
+        by_text = dict(codes)
+        return [_key_of(key, by_text.get(key, "")) for key in keys]
+    if codes == "i" and TEXT.issuperset(map(type, keys)):
+        with suppress(ValueError):  # `_key_of` leaves a key that is no number.
+            return list(map(int, keys))
+    return [_key_of(key, codes) for key in keys]
+
+
+@cached_by_class
+def _is_root_model(kind: Any) -> bool:
+    return bool(getattr(kind, "__pydantic_root_model__", False))
+
+
+def _has_keys(note: _Note) -> bool:
+    if not isinstance(note, _Members):
+        return False
+    return bool(note.keys) or _has_keys(note.usual) or any(_has_keys(each) for _, each in note.others)
+
+
+def _in_zone(value: datetime | time, name: str) -> datetime | time:
+    """Keep the offset alone if the zone gives another: its rules have changed, or a validator has moved the time.
+
+    A time has an offset only in a zone that never changes it."""
+    if isinstance(value.tzinfo, ZoneInfo):
         return value
     try:
         zone = ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):  # The instant is still right.
         return value
-    candidates = (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
-    return next((each for each in candidates if each.utcoffset() == value.utcoffset()), value)
+    offset = value.utcoffset()
+    for fold in (0, 1):
+        if (candidate := value.replace(tzinfo=zone, fold=fold)).utcoffset() == offset:
+            return candidate
+    return value
 
 
 def _key_of(text: Any, code: str) -> Any:

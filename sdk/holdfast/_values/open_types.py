@@ -28,6 +28,9 @@ logger = SdkLogger()
 WARNINGS_MAX = 1_000
 """Most functions and types that a process warns about, because a program may create types without end."""
 _warned: set[str] = set()
+_WHOLLY_OPEN = (Any, dict, dict[Any, Any])
+_NOTED_KEYS = TEXT | {int}
+"""Under those types, a note restores these keys at any depth, so the value need not be read back."""
 
 
 class Kept(IntEnum):
@@ -87,7 +90,10 @@ def check_kept(kept: Kept, type_hint: Any, value: Any, data: bytes, read: Callab
     Raises InvalidValue if a step's result would lose fields, which is no conversion that a program can rely on.
     The warning is logged: a filter can turn one of the `warnings` module into an error, which would fail the step.
     """
-    if _is_plain(kept, value) or (mode := MODE.get()).conversions == "accept":
+    mode = MODE.get()
+    if mode.refuses_losses and type_hint in _WHOLLY_OPEN and is_plain_json(value, keys=_NOTED_KEYS):
+        return
+    if _is_plain(kept, value) or mode.conversions == "accept":
         return
     function, refuses = mode.step_function, mode.conversions == "refuse"
     subject = f"a value declared as {format_type(type_hint)}" if function is None else result_of(function)

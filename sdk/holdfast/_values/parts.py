@@ -40,13 +40,13 @@ def survey(value: Any) -> tuple[bool, bool]:
     return not level, True
 
 
-def is_plain_json(value: Any, classes: frozenset[object] = PLAIN) -> bool:
+def is_plain_json(value: Any, classes: frozenset[object] = PLAIN, keys: frozenset[object] = TEXT) -> bool:
     """Return whether a value consists of lists, scalars, and dicts whose keys are strings. It walks like `survey`.
 
-    With `BUILTINS` as ``classes``, it may have tuples too."""
+    With `BUILTINS` as ``classes``, it may have tuples too. ``keys`` may allow further classes of keys."""
     level = [value]
     while level and classes.issuperset(map(type, level)):
-        if not TEXT.issuperset(map(type, chain.from_iterable(filter(dict.__instancecheck__, level)))):
+        if not keys.issuperset(map(type, chain.from_iterable(filter(dict.__instancecheck__, level)))):
             return False
         level = get_referents(*level)
     return not level

@@ -1,4 +1,4 @@
-"""What a handler gets in place of a part of a step's result that could not be recorded.
+"""What a program gets in place of a result, or of a part of a step's result, that could not be recorded.
 
 The SDK's own code tests for it with ``type(value) is Placeholder``, because ``isinstance`` and ``__class__`` raise.
 """

@@ -2,7 +2,7 @@
 
 That is its base class, or another member of a union. Reading it as the subclass instead would pass fields such as a
 password's hash to code that has asked for a narrower class. The value is read back only if a declared class has a
-subclass, or shares a union with another.
+subclass, or the type has a union.
 """
 
 from __future__ import annotations
@@ -15,46 +15,57 @@ import msgspec
 from holdfast._values.changes import SCALARS, ChangeCheck, LossyValue, cached_by_class, check_for, field_names
 from holdfast._values.fields import unread_members
 from holdfast._values.json import format_type
-from holdfast._values.notes import notes_subclass
 from holdfast._values.parts import container_of
+from holdfast._values.unions import check_unions, may_confuse
 
 
-def check_subclasses(reader: Any, value: Any, data: bytes) -> None:
-    """Raise LossyValue if the serde ``reader`` would lose the fields of a subclass when it reads ``data``."""
+def check_classes(reader: Any, value: Any, read: Any) -> None:
+    """Raise LossyValue if the serde ``reader``, which has made ``read`` of ``value``, has confused two classes."""
     if (check := _check_of(reader)) is not None and check.may_read_other_class:
-        check.check_subclasses(value, data, reader.deserialize)
+        check.check_subclasses(value, read)
+    if may_confuse(reader):
+        check_unions(reader.type_hint, value, read)
 
 
 def check_own_fields(value: Any, reader_for: Callable[[type], Any], write: Callable[[Any], bytes]) -> None:
-    """Apply `check_subclasses` to each outermost object in a value, as if its reader named its class.
+    """Apply `check_classes` to each outermost object in a value, as if its reader named its class.
 
     ``reader_for`` returns the serde for a class, or None."""
     readers = dict[type, Any]()
-    for part in _outermost(value):
+    for part in outermost(value):
         if (kind := part.__class__) not in readers:
-            check = _check_of_fields(kind)
-            readers[kind] = reader_for(kind) if check is not None and check.may_read_other_class else None
+            readers[kind] = reader_for(kind) if field_names(kind) else None
+            if readers[kind] is not None and not _may_read_other_class(readers[kind]):
+                readers[kind] = None
         if readers[kind] is not None:
-            check_subclasses(readers[kind], part, write(part))
+            data = write(part)
+            try:
+                read = readers[kind].deserialize(data)
+            except Exception:  # noqa: BLE001 - whoever reads the value reports that it does not fit its type
+                continue
+            check_classes(readers[kind], part, read)
+
+
+def _may_read_other_class(reader: Any) -> bool:
+    return may_confuse(reader) or ((check := _check_of(reader)) is not None and check.may_read_other_class)
 
 
 def holds_subclass(value: Any) -> bool:
     """Return whether a reader could lose fields by naming a base class of one of the outermost objects."""
-    return any(_adds_fields(part.__class__) for part in _outermost(value))
+    return any(_adds_fields(part.__class__) for part in outermost(value))
 
 
-def check_message(reader: Any, data: bytes) -> None:
-    """Raise LossyValue if reading a signal or an answer loses a field of the subclass that a Python sender has written.
+def check_read_subclasses(reader: Any, value: Any, data: bytes) -> None:
+    """Raise LossyValue if ``value``, which was read from ``data``, lacks a field of a subclass that was written.
 
-    A webhook's JSON has no note, so its extra members are ignored whatever their names are."""
-    if notes_subclass(data) and hasattr(reader, "reads_models"):
-        for name, subclass in _dropped_fields(reader, data):
-            raise LossyValue(f"it would lose the field `{name}` of {format_type(subclass)}; declare that class too")
+    Only a Python sender remarks on subclasses, so a webhook's extra members are ignored whatever their names are."""
+    for name, subclass in _dropped_fields(reader, data, lambda _: value):
+        raise LossyValue(f"it would lose the field `{name}` of {format_type(subclass)}; declare that class too")
 
 
 def check_stored_subclasses(reader: Any, stored: bytes, data: bytes) -> None:
     """Raise LossyValue if ``data`` replaces ``stored`` without a subclass's field, which ``reader`` has not read."""
-    for name, subclass in _dropped_fields(reader, stored):
+    for name, subclass in _dropped_fields(reader, stored, reader.deserialize):
         if f'"{name}"'.encode() not in data:
             raise LossyValue(
                 f"it has the field `{name}` of {format_type(subclass)}, which reading it as "
@@ -63,18 +74,18 @@ def check_stored_subclasses(reader: Any, stored: bytes, data: bytes) -> None:
             )
 
 
-def _dropped_fields(reader: Any, data: bytes) -> list[tuple[str, type]]:
+def _dropped_fields(reader: Any, data: bytes, read: Callable[[bytes], Any]) -> list[tuple[str, type]]:
     """Return each member of ``data`` that ``reader`` ignores although a subclass has it, with that subclass."""
     if (check := _check_of(reader)) is None or not check.has_subclasses:
         return []
     try:
-        unread = unread_members(data, reader.deserialize(data))
+        unread = unread_members(data, read(data))
     except ValueError:  # The handler's own reading reports that.
         return []
     return [(name, subclass) for name in unread if (subclass := check.subclass_with(name)) is not None]
 
 
-def _outermost(value: Any) -> Iterator[Any]:
+def outermost(value: Any) -> Iterator[Any]:
     """Yield the parts of a value that are neither scalars nor containers, and lie within no other such part."""
     parts = [value]
     for part in parts:  # The list grows.
@@ -93,8 +104,3 @@ def _adds_fields(kind: Any) -> bool:
 @cached_by_class
 def _check_of(reader: Any) -> ChangeCheck | None:
     return check_for(reader.type_hint)
-
-
-@cached_by_class
-def _check_of_fields(kind: Any) -> ChangeCheck | None:
-    return check_for(kind) if field_names(kind) else None

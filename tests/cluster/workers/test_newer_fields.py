@@ -11,7 +11,10 @@ from pydantic.alias_generators import to_camel
 
 from holdfast import Client, Context, ObjectContext, RetryPolicy, Service, VirtualObject, Workflow, WorkflowContext
 from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
+from holdfast._handler.attempt.state_values import read_stored
+from holdfast._handler.journal.journal import Journal
 from holdfast._serving.worker.named_types import named_types
+from holdfast.serde import serde_for
 from holdfast_proto import endpoint_pb2 as ep
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
@@ -302,6 +305,14 @@ def test_a_worker_declares_the_types_that_its_code_names_without_their_texts():
     check_fields(fields, b'{"name": "tea", "password": "hunter2"}', OLD("tea"))
     with pytest.raises(DroppedField):
         check_fields(fields, b'{"name": "tea", "password": "other"}', OLD("tea"))
+
+
+def test_an_item_of_a_list_waits_for_a_field_like_other_state():
+    journal = Journal("inv_1", 1_000)
+    journal.allow_lacked_fields([ep.NewerField(type="Order", name="discount", default="0")])
+    with pytest.raises(DroppedField, match="discount"):
+        read_stored(journal, serde_for(OLD), json.dumps(REDUCED).encode(), "an item", is_coded=False)
+    assert journal.failure is not None
 
 
 def test_the_error_for_a_typed_dict_does_not_name_another_type():

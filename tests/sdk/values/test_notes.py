@@ -3,7 +3,7 @@
 import json
 from collections import defaultdict, deque
 from dataclasses import dataclass
-from datetime import date, datetime, timedelta, timezone
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Generic, NamedTuple, TypedDict, TypeVar
 from uuid import UUID
@@ -38,8 +38,18 @@ class Meeting(BaseModel, frozen=True):
     room: str = ""
 
 
+class Opening(BaseModel):
+    at: time
+    visitors: dict[datetime, int]
+
+
 class Slot(msgspec.Struct, frozen=True):
     at: datetime
+
+
+class Stay(msgspec.Struct):
+    start: datetime
+    end: datetime | None
 
 
 class Pair(NamedTuple):
@@ -72,6 +82,22 @@ VALUES = [
     (datetime, datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/London"))),
     (list[datetime | None], [AT, None, AT.replace(tzinfo=PARIS), FIXED, AT]),
     (set[datetime], {AT}),
+    (set[datetime], {AT, AT.replace(day=1, tzinfo=PARIS), FIXED.replace(day=2)}),
+    (frozenset[Slot], frozenset({Slot(AT), Slot(FIXED.replace(day=2))})),
+    (time, time(9, tzinfo=BERLIN)),
+    (time, time(9, tzinfo=ZoneInfo("UTC"))),
+    (list[time], [time(9, tzinfo=BERLIN), time(9), time(9, tzinfo=BERLIN)]),
+    (Opening, Opening(at=time(9, tzinfo=BERLIN), visitors={AT: 1})),
+    (dict[datetime, int], {AT: 1, AT.replace(day=1, tzinfo=PARIS): 2, FIXED.replace(day=2): 3}),
+    (dict, {AT: {time(9, tzinfo=BERLIN): 1}, "a": 2}),
+    (Decimal | str, "12"),
+    (Decimal | str, "1e3"),
+    (Decimal | str, Decimal(12)),
+    (date | str | None, "2027-01-02"),
+    (datetime | str, "2027-03-27T09:00:00+01:00"),
+    (timedelta | str, "PT1S"),
+    (str | UUID, str(UUID(int=1))),
+    (Decimal, Decimal(12)),
     (deque[datetime], deque([AT])),
     (tuple[datetime, dict], (AT, {7: 1})),
     (Shelf, Shelf({7: 1}, {"7": 1}, AT)),
@@ -80,6 +106,10 @@ VALUES = [
     (Meeting | Shelf, Meeting(at=AT)),
     (RootModel[list[datetime]], RootModel[list[datetime]]([AT])),
     (Slot, Slot(AT)),
+    (list[Slot], [Slot(AT), Slot(AT.replace(day=1))]),
+    (list[Slot], [Slot(AT), Slot(AT.replace(tzinfo=PARIS))]),
+    (list[Stay], [Stay(AT, None), Stay(AT, FIXED)]),
+    (list[Shelf], [Shelf({}, {}, AT), Shelf({7: 1}, {}, AT)]),
     (Pair, Pair(AT, {7: 1})),
     (Row, {"at": AT, "stock": {7: 1}}),
 ]
@@ -87,11 +117,13 @@ VALUES = [
 
 def described(value: Any) -> Any:
     """Return a value in a form that is equal only if keys and zones are. Each library has its own fixed offsets."""
-    if isinstance(value, datetime):
+    if isinstance(value, datetime | time):
         return value.isoformat(), getattr(value.tzinfo, "key", None)
     if isinstance(value, dict):
-        return [(repr(key), described(member)) for key, member in value.items()]
-    if isinstance(value, list | tuple | set | deque):
+        return [(type(key), described(key), described(member)) for key, member in value.items()]
+    if isinstance(value, set | frozenset):
+        return sorted(map(described, value), key=repr)
+    if isinstance(value, list | tuple | deque):
         return list(map(described, value))
     if isinstance(value, msgspec.Struct):
         return described(msgspec.structs.asdict(value))
@@ -110,6 +142,16 @@ def test_declared_keys_stay_as_declared():
     data = serde_of({}).serialize({"open": {7: 1}, "text": {7: 1}, "at": AT})
     assert described(serde_for(Shelf).deserialize(data)) == described(Shelf({7: 1}, {"7": 1}, AT))
     assert serde_for(Page[dict[str, int]]).deserialize(serde_of({}).serialize({"items": [{7: 1}]})).items == [{"7": 1}]
+
+
+def test_text_is_still_converted_for_a_reader_that_takes_no_text():
+    assert serde_for(Decimal | None).deserialize(serde_of("").serialize("12")) == Decimal(12)
+    assert serde_for(Decimal | str).deserialize(b'"12"') == Decimal(12)
+
+
+def test_members_of_a_list_do_not_share_their_zones_when_read_as_a_set():
+    data = serde_of([]).serialize([AT, AT.replace(day=1), AT.replace(day=2, tzinfo=PARIS)])
+    assert all(each.tzinfo is not BERLIN for each in serde_for(set[datetime]).deserialize(data) if each.day == 2)
 
 
 def test_value_that_its_type_restores_gets_no_note():

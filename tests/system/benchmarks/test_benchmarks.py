@@ -126,6 +126,11 @@ def test_leaders_compares_spread_leaders_with_one_leading_node() -> None:
     assert together["busiest_cpu_ms"] / together["nodes_cpu_ms"] > spread["busiest_cpu_ms"] / spread["nodes_cpu_ms"]
 
 
+def test_values_compares_two_installations() -> None:
+    rows, _ = run_benchmark(f"features/values --seconds 0.001 --rounds 1 --also {sys.prefix}")
+    assert len(rows) % 3 == 0 < len(rows)
+
+
 def test_retries_compares_the_cpu_of_two_installations() -> None:
     rows, _ = run_benchmark(f"features/retries --steps 200 --rounds 1 --also {sys.prefix}")
     assert [row["what"] for row in rows] == ["holdfast: CPU", f"{sys.prefix}: CPU", f"{sys.prefix}: ratio"]

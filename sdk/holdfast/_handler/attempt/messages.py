@@ -23,10 +23,10 @@ from holdfast._handler.attempt.newer_fields import ForeignValue, ValueMustWait
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.journal.earlier_values import read_under
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, SET_ASIDE_RULES
+from holdfast._handler.journal.rules import FIT_RULES, SET_ASIDE_RULES
 from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.subclasses import check_message
+from holdfast._values.unions import with_text_marked
 from holdfast.errors import AttemptStopped, TerminalError
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
@@ -117,9 +117,8 @@ class MessageReader:
         serde = stable(self._journal, self._source, place, self._serde)
         self._value = self._error = None
         try:
-            if self._journal.rules >= LOSSLESS_RULES:
-                check_message(self._serde, sent.value.content)
-            self._value = read_under(self._journal.rules, serde.deserialize, sent.value.content)
+            content = with_text_marked(self._serde, sent.value.content)
+            self._value = read_under(self._journal.rules, serde.deserialize, content)
         except (ValueError, TypeError, TerminalError) as error:
             return error
         except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the awaiter gets it

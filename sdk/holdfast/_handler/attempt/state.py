@@ -61,7 +61,7 @@ class State:
         self.fetcher = fetcher
         self._clock = clock
         self.read_types: dict[str, Any] = {}
-        """By name, the type with which the handler has last read a value, other than int or str."""
+        """By name, the type with which the handler has last read a value, unless it has cleared it since."""
         self.expires_at_ms: dict[bytes, int] = {}
         """For each value with a time to live, the earliest time on the node's clock at which it may be gone."""
 
@@ -128,11 +128,12 @@ class State:
         key = state_key(name)
         self._journal.command(MessageType.CLEAR_STATE, pb.ClearStateCommandMessage(key=key))
         self.values[key] = None
+        self.read_types.pop(name, None)
         self.expires_at_ms.pop(key, None)
 
     def clear_all(self) -> None:
         self._journal.command(MessageType.CLEAR_ALL_STATE, pb.ClearAllStateCommandMessage())
-        self.values, self.expires_at_ms = {}, {}
+        self.values, self.expires_at_ms, self.read_types = {}, {}, {}
         self.partial = False
 
     def _merge_pages(self) -> bool:

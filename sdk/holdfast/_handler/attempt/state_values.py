@@ -2,63 +2,108 @@
 
 from __future__ import annotations
 
+from types import NoneType
 from typing import Any
 
 from holdfast._calls import wire
+from holdfast._handler.attempt.fit import OTHER_CODE
 from holdfast._handler.attempt.invocation import outside_replay
+from holdfast._handler.attempt.newer_fields import ForeignValue, ValueMustWait, wait_for_fields
 from holdfast._handler.attempt.received import TYPED_SERDES, stable
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import READING_RULES
+from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, READING_RULES
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import fields_of, readable_classes
 from holdfast._values.fields import unread_members
+from holdfast._values.unions import choices_of, with_text_marked
 from holdfast.errors import InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, type_name
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.values.notes import BASE64_MARK
 
 logger = SdkLogger()
 WARNED_FIELDS_MAX = 1_000
 """Most fields that a process warns about. Their names come from stored data, so there may be any number."""
 _warned_fields: set[tuple[str, str]] = set()
-_OPTIONAL_BYTES = bytes | None
+NULL_BYTES = b"null" + BASE64_MARK
+"""How the bytes ``b"null"`` are stored, since None is stored as just these. Any other bytes are stored as they are."""
 _SCALAR_SERDES: dict[Any, Serde[Any]] = {kind: as_serde(kind) for kind in (str, int, float, bool)}
 
 
-class _OptionalBytes(BytesSerde):
-    """``ctx.set`` stores bytes as they are, and None as JSON."""
+class _StoredBytes(BytesSerde):
+    """Reads ``bytes``, also in a union with text or None. ``ctx.set`` stores bytes as they are, and those as JSON."""
 
     def __init__(self, as_json: Serde[Any], rules: int) -> None:
         self._as_json = as_json  # What this has read, a journal of earlier rules may depend on.
         self._rules = rules
 
     def deserialize(self, data: bytes) -> Any:
+        if data == NULL_BYTES:
+            return b"null"
         try:
-            decoded = self._as_json.deserialize(data)
+            decoded = self._as_json.deserialize(with_text_marked(self._as_json, data))
         except InvalidValue:
             return data
-        return decoded if self._rules < READING_RULES or data == b"null" else data
+        return data if decoded.__class__ is bytes and self._rules >= READING_RULES else decoded
 
 
-def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any) -> wire.Decode[Any]:
-    """Return the decoder for ``ctx.get``."""
-    what = f"state {name!r}"
-    if type(type_or_serde) is type and type_or_serde in _SCALAR_SERDES:
-        return wire.optional_decoder(_SCALAR_SERDES[type_or_serde], what, default)
+def state_reader(type_or_serde: Any, rules: int) -> Serde[Any]:
+    """Return the serde with which ``ctx.get`` reads a type."""
     serde = as_serde(type_or_serde)
-    if not isinstance(type_or_serde, type) and type_or_serde == _OPTIONAL_BYTES:
-        serde = _OptionalBytes(serde, journal.rules)
-    if not may_lose_fields(serde):
-        return wire.optional_decoder(serde, what, default)
-    decode = wire.optional_decoder(stable(journal, "state", name, serde), what, default)
+    choices = (type_or_serde,) if isinstance(type_or_serde, type) else choices_of(type_or_serde)
+    is_raw = bytes in choices and all(each in (bytes, str, NoneType) for each in choices)
+    return (
+        _StoredBytes(serde, rules) if is_raw and (rules >= LOSSLESS_RULES or type_or_serde == bytes | None) else serde
+    )
 
-    def decode_and_check(notification: pb.Notification) -> Any:
-        value = decode(notification)
-        if value is not default:
-            warn_of_lost_fields(what, serde, notification.value.content, value)
+
+def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any, is_coded: bool) -> wire.Decode[Any]:
+    """Return the decoder for ``ctx.get``. It yields ``default`` for a stored None that the type does not allow."""
+    what, has_fields = f"state {name!r}", False
+    if type(type_or_serde) is type and type_or_serde in _SCALAR_SERDES:
+        reader = serde = _SCALAR_SERDES[type_or_serde]
+    else:
+        serde = state_reader(type_or_serde, journal.rules)
+        reader = stable(journal, "state", name, serde) if (has_fields := may_lose_fields(serde)) else serde
+
+    def decode(notification: pb.Notification) -> Any:
+        if not notification.HasField("value"):
+            return default
+        content = notification.value.content
+        try:
+            value = wire.read_value(reader, content, what)
+        except InvalidValue as error:
+            if content == b"null":
+                return default
+            raise _waiting(journal, error, what, is_coded) from error.__cause__
+        if has_fields:
+            warn_of_lost_fields(what, serde, content, value)
         return value
 
-    return decode_and_check
+    return decode
+
+
+def read_stored(journal: Journal, serde: Serde[Any], content: bytes, what: str, is_coded: bool) -> Any:
+    """Read an item of a list. Raises InvalidValue, and ends the attempt, if this code can't read all of it."""
+    try:
+        item = wire.read_value(serde, content, what)
+    except InvalidValue as error:
+        raise _waiting(journal, error, what, is_coded) from error.__cause__
+    if journal.lacked_fields and journal.rules >= FIT_RULES:
+        wait_for_fields(journal, journal.lacked_fields, content, item)
+    return item
+
+
+def _waiting(journal: Journal, error: InvalidValue, what: str, is_coded: bool) -> InvalidValue:
+    """End the attempt for state that this code can't read, so that no fallback of the handler overwrites it.
+
+    A codec does not encode this report, so with one it omits the reader's error, which may quote the value."""
+    if journal.rules < FIT_RULES or journal.failure is not None:
+        return error
+    problem = f"{what} does not fit the type that the code asks for. {OTHER_CODE}" if is_coded else str(error)
+    journal.stop_with(ValueMustWait(waiting := ForeignValue(problem)))
+    return waiting
 
 
 def may_lose_fields(serde: Serde[Any]) -> bool:

@@ -1,6 +1,7 @@
 """Checks a value of state before it is written, against the type with which the attempt has read that state.
 
-A writer declares no type, so that type is the best evidence of how the next call will read the value.
+A writer declares no type, so that type is the best evidence of how the next call will read the value. Without it, or
+if the handler migrates the state to other classes, the evidence is the value's own classes.
 """
 
 from __future__ import annotations
@@ -10,43 +11,86 @@ from typing import Any
 from holdfast._calls import wire
 from holdfast._handler.attempt.received import TYPED_SERDES
 from holdfast._handler.attempt.state import State, state_key
+from holdfast._handler.attempt.state_values import NULL_BYTES, state_reader
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mistakes import stop_for_mistake
-from holdfast._values.changes import LossyValue
+from holdfast._values.changes import SCALARS, LossyValue, field_names, type_parts
+from holdfast._values.json import format_type
 from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.open_types import Kept, check_kept
-from holdfast._values.subclasses import check_stored_subclasses, check_subclasses
-from holdfast.serde import Serde, as_serde, serde_of
+from holdfast._values.parts import BUILTINS, is_plain_json
+from holdfast._values.subclasses import check_classes, check_stored_subclasses, outermost
+from holdfast._values.unions import as_text, choices_of
+from holdfast.serde import Serde, serde_if_any, serde_of, write_part
 
-_OPTIONAL_BYTES = bytes | None
+_WAY_OUT = "To change the type of this state, clear it first"
 
 
 def write_state(journal: Journal, state: State, name: str, value: Any, serde: Serde[Any] | None) -> bytes:
-    """Return the bytes for ``ctx.set``. Raises TerminalError, and MistakeFound if a part would be lost."""
+    """Return the bytes for ``ctx.set``. Raises TerminalError, and MistakeFound if a reader would not get the value."""
     try:
         try:
             content = (serde if serde is not None else serde_of(value)).serialize(value)
-            if serde is None and name in state.read_types and MODE.get().refuses_losses:
-                _check(state, name, value, content)
+            kind = type(value)  # pyright: ignore[reportUnknownVariableType]
+            is_exact = kind in SCALARS and state.read_types.get(name, kind) is kind
+            if serde is None and not is_exact and MODE.get().refuses_losses:
+                return _checked(journal, state, name, value, content)
         except LossyValue as error:
             stop_for_mistake(journal, f"state {name!r} can't be stored, in {caller()}: {error}")
-            with in_mode(Mode.tolerating_losses):  # The journal has this write already.
+            with in_mode(Mode.accepting_losses):  # The journal has this write already.
                 content = (serde if serde is not None else serde_of(value)).serialize(value)
     except (ValueError, TypeError) as error:
         raise wire.unserialisable(f"state {name!r}", error) from error
     return content
 
 
-def _check(state: State, name: str, value: Any, content: bytes) -> None:
+def _checked(journal: Journal, state: State, name: str, value: Any, content: bytes) -> bytes:
+    """Return what to store, which is ``content`` or a form of it that is not ambiguous. Raises LossyValue."""
+    if content == b"null":
+        return content if value is None or value.__class__ is not bytes else NULL_BYTES
+    if name not in state.read_types:
+        _check_own_classes(value)
+        return content
     hint = state.read_types[name]
-    if value.__class__ is bytes and content == b"null" and hint == _OPTIONAL_BYTES:
-        raise LossyValue('`bytes | None` would read b"null" as None. Read it as `bytes`, and clear the state for None')
-    reader: Any = as_serde(hint)
+    reader: Any = state_reader(hint, journal.rules)
+    choices = choices_of(hint)
     if reader.__class__ not in TYPED_SERDES:
-        return
-    check_subclasses(reader, value, content)
+        if bytes in choices and value.__class__ is bytes and reader.deserialize(content) != value:
+            raise LossyValue(f"{format_type(hint)} would read these bytes as JSON. Read the state as `bytes`")
+        return content
+    if value.__class__ is str and str in choices and reader.deserialize(content).__class__ is not str:
+        content = as_text(content)
+    try:
+        read = reader.deserialize(content)
+    except Exception as error:  # A validator may raise anything.
+        if not _has_other_class(hint, value):
+            raise LossyValue(f"it was read as {format_type(hint)}, which can't read it: {error}. {_WAY_OUT}") from error
+        _check_own_classes(value)
+        return content
+    check_classes(reader, value, read)
     if reader.kept:
-        check_kept(Kept.KEYS, hint, value, content, reader.deserialize)
+        check_kept(Kept.KEYS, hint, value, content, lambda _: read)
     if stored := state.values.get(state_key(name)):
         check_stored_subclasses(reader, stored, content)
+    return content
+
+
+def _has_other_class(hint: Any, value: Any) -> bool:
+    """Return whether a value has an object of a class that the type does not name, as in a migration."""
+    named = [part for part in type_parts(hint, set()) if isinstance(part, type) and field_names(part)]
+    kinds = {part.__class__ for part in outermost(value)}
+    return any(field_names(kind) and not any(each in kind.__mro__ for each in named) for kind in kinds)
+
+
+def _check_own_classes(value: Any) -> None:
+    """Raise LossyValue if the class of an object in the value can't read it, as when a field has a wrong type."""
+    if is_plain_json(value, BUILTINS):
+        return
+    for part in outermost(value):
+        if field_names(part.__class__) and (reader := serde_if_any(part.__class__)) is not None:
+            data = write_part(part)
+            try:
+                reader.deserialize(data)
+            except Exception as error:  # A validator may raise anything.
+                raise LossyValue(f"its own class {format_type(part.__class__)} can't read it: {error}") from error

@@ -28,6 +28,7 @@ from holdfast._handler.attempt.messages import MessageReader, declared
 from holdfast._handler.diagnostics.location import caller
 from holdfast._handler.features.batches import Batch
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.mistakes import stop_for_loss
 from holdfast._handler.journal.rules import UNLIMITED_WAITS_RULES
 from holdfast._handler.journal.size import size_code, worded_for
 from holdfast._handler.journal.waiter import SignalWaiter
@@ -63,10 +64,10 @@ class Events:
         try:
             content = event.encode(value)
         except InvalidValue as error:
-            if isinstance(error.__cause__, LossyValue):
-                raise wire.lossy(f"the value of the event {event}", error.__cause__) from error
-            code = size_code(self._journal.rules) if isinstance(error.__cause__, events.BadEvent) else 400
-            raise TerminalError(worded_for(str(error), self._journal.rules), code=code) from error
+            if not isinstance(loss := error.__cause__, LossyValue):
+                code = size_code(self._journal.rules) if isinstance(loss, events.BadEvent) else 400
+                raise TerminalError(worded_for(str(error), self._journal.rules), code=code) from error
+            content = stop_for_loss(self._journal, f"the value of the event {event}", loss, lambda: event.encode(value))
         if idempotency_key is not None:
             if not wire.require_str(idempotency_key, "the idempotency key"):
                 raise TerminalError("an idempotency key must not be empty", code=400)

@@ -21,6 +21,7 @@ from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.messages import MessageReader, declared
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.mistakes import write_value
 from holdfast._handler.journal.rules import SET_ASIDE_RULES
 from holdfast._handler.runners.runner import Runner
 from holdfast.context import (
@@ -77,7 +78,7 @@ class DurablePromise(Promise[Any], Operations):
 
     def resolve(self, value: Any) -> Future[None]:
         number = self._next_completion_id()
-        content = wire.write_value(self._serde, value, self._what)
+        content = write_value(self._journal, self._serde, value, self._what)
         command = pb.CompletePromiseCommandMessage(
             key=self._name, completion_value=declared(content, value, self._serde), result_completion_id=number
         )

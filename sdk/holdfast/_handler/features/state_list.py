@@ -14,9 +14,10 @@ from holdfast._calls import wire
 from holdfast._handler.attempt.core import Operations
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.attempt.state import state_key
-from holdfast._handler.attempt.state_values import may_lose_fields, warn_of_lost_fields
+from holdfast._handler.attempt.state_values import may_lose_fields, read_stored, warn_of_lost_fields
 from holdfast._handler.journal.errors import ProtocolError
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.mistakes import write_value
 from holdfast._handler.journal.rules import LARGE_VALUE_RULES
 from holdfast._handler.journal.size import UNMEASURED_BYTES_MAX
 from holdfast._handler.runners.runner import Runner, spare_read
@@ -33,7 +34,13 @@ class DurableList(StateList[Any], Operations):
     """The list that `SharedContext.state_list` returns. ``check_writes`` raises in a shared handler."""
 
     def __init__(
-        self, name: str, serde: Serde[Any], journal: Journal, runner: Runner, check_writes: Callable[[str], None]
+        self,
+        name: str,
+        serde: Serde[Any],
+        journal: Journal,
+        runner: Runner,
+        check_writes: Callable[[str], None],
+        is_coded: bool,
     ) -> None:
         self._key = state_key(name)
         self._what = f"an item of list {name!r}"
@@ -41,6 +48,7 @@ class DurableList(StateList[Any], Operations):
         self._journal = journal
         self._runner = runner
         self._check_writes = check_writes
+        self._is_coded = is_coded
 
     def length(self) -> Future[int]:
         return self._read(0, 0, lambda notification: notification.list_range.length)
@@ -75,7 +83,7 @@ class DurableList(StateList[Any], Operations):
     def _append(self, method: str, items: Iterable[Any], may_differ: bool) -> None:
         self._check_writes(f"a list's {method}")
         items = list(items)
-        values = [wire.write_value(self._serde, item, self._what) for item in items]
+        values = [write_value(self._journal, self._serde, item, self._what) for item in items]
         # An oversized item is refused before any other is appended, and before a replay takes a later entry for it.
         if (may_differ and len(values) == 1) or (len(values) > 1 and self._journal.rules >= LARGE_VALUE_RULES):
             for value in values:
@@ -129,7 +137,9 @@ class DurableList(StateList[Any], Operations):
             raise ProtocolError(f"the node sent {len(values)} of the {found.end - found.first} items that were read")
         source = f"list {self._key.decode()}"
         items = [
-            wire.read_value(stable(self._journal, source, position, self._serde), value, self._what)
+            read_stored(
+                self._journal, stable(self._journal, source, position, self._serde), value, self._what, self._is_coded
+            )
             for position, value in enumerate(values, found.first)
         ]
         if may_lose_fields(self._serde):

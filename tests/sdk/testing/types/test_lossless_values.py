@@ -4,16 +4,30 @@ from dataclasses import dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
+from pathlib import Path
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel
 
-from holdfast import Event, InvalidValue, ObjectContext, VirtualObject
+from holdfast import (
+    Event,
+    InvalidValue,
+    ObjectContext,
+    RetryableError,
+    Service,
+    TerminalError,
+    VirtualObject,
+    last_progress,
+    record_progress,
+)
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import LOSSLESS_RULES, rules_field
 from holdfast.testing import Engine, HandlerFailed
+from holdfast_partition_processor.model import tables
+from holdfast_proto.features.workers import NEWER_FIELD
+from tests.sdk.testing.scrambled_codec import Scrambled
 
 T = TypeVar("T")
 AT = datetime(2027, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin"))
@@ -47,6 +61,11 @@ class Refund:
 @dataclass
 class Ledger:
     lines: list[Charge | Refund]
+
+
+@dataclass
+class Quote:
+    price: Decimal | str
 
 
 class Pet(BaseModel):
@@ -97,6 +116,34 @@ async def show(ctx, stock: dict, at: datetime) -> str:
 async def greet(ctx, name: str) -> None: ...
 
 
+@shop.shared
+async def add(ctx, line: Line, count: int = 1) -> str:
+    return repr(line)
+
+
+@shop.shared
+async def price(ctx, amount: Decimal | str) -> Decimal | str:
+    return amount
+
+
+@shop.shared
+async def relay(ctx, number: int) -> T:
+    return await bodies[number](ctx)
+
+
+jobs = Service("jobs")
+
+
+@jobs.task
+def notify():
+    return {"response": object()}
+
+
+@jobs.task
+def name() -> str:
+    return b"Ada"
+
+
 async def outcome(engine: Engine, body) -> str:
     bodies.append(body)
     return await engine.call(run["k"], len(bodies) - 1)
@@ -104,7 +151,7 @@ async def outcome(engine: Engine, body) -> str:
 
 @pytest.fixture
 async def engine():
-    async with Engine([shop]) as started:
+    async with Engine([shop, jobs]) as started:
         yield started
 
 
@@ -231,7 +278,17 @@ async def test_step_that_declares_any_gets_plain_json(engine):
         (Line, Engraved("ring", "forever")),
         (list[Line], [Line("tea"), Engraved("ring", "forever")]),
         (dict, {Size.SMALL: 1}),
-        (bytes | None, b"null"),
+        (bytes | str, b'"text"'),
+        (None, Quote("12")),
+        (list[Decimal | str], ["12"]),
+        (Size | str, Size.SMALL),
+        (int, 1.5),
+        (str, 7),
+        (dict[str, int], {"tea": None}),
+        (Charge, Charge(1.5)),
+        (list[Charge], [{"euros": 1}]),
+        (Charge, Line(7)),
+        (None, [Charge(1.5)]),
     ],
 )
 async def test_state_that_would_lose_a_part_pauses_the_run_before_the_write(engine, read_as, value):
@@ -294,3 +351,188 @@ async def test_signal_that_would_lose_its_subclass_is_set_aside_unless_it_is_pla
 async def test_argument_that_would_be_converted_pauses_its_caller(engine):
     with pytest.raises(HandlerFailed, match="has a key of type Size"):
         await outcome(engine, lambda ctx: ctx.call(echo["k"], {Size.SMALL: 1}, AT))
+
+
+LOSSY = Cart([Engraved("ring", "forever")])
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda ctx: ctx.send_signal(ctx.id, "cart", LOSSY),
+        lambda ctx: ctx.resolve_awakeable(ctx.awakeable(Cart).id, LOSSY),
+        lambda ctx: ctx.send_by_name("shop", "add", LOSSY, key="k"),
+        lambda ctx: ctx.send(echo["k"], {Size.SMALL: 1}, AT),
+        lambda ctx: ctx.publish(booked["a"], Booking({Size.SMALL: 1}, AT)),
+        lambda ctx: ctx.state_list("prices", list[Decimal | str]).append(["12"]),
+    ],
+)
+async def test_handler_cannot_swallow_the_pause_for_a_lossy_write(engine, write):
+    async def swallows(ctx):
+        try:
+            write(ctx)
+        except Exception:  # noqa: BLE001
+            return "swallowed"
+
+    with pytest.raises(HandlerFailed, match="would not arrive unchanged"):
+        await outcome(engine, swallows)
+    await engine.settle()
+    assert [each.status async for each in engine.invocations()] == ["paused"]
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [(Decimal | str, "12"), (Decimal | str, Decimal(12)), (bytes | str, "abcd"), (date | str, "2027-01-02")],
+)
+async def test_union_reads_the_member_that_was_given(engine, hint, value):
+    async def through_all(ctx):
+        ctx.set("value", value)
+        ctx.send_signal(ctx.id, "value", value)
+        ctx.state_list("values", hint).append(value)
+        stored = [await ctx.get("value", hint), *await ctx.state_list("values", hint).read()]
+        return [*stored, await ctx.signal("value", hint), await ctx.step(type=hint)(lambda: value)]
+
+    assert await outcome(engine, through_all) == repr([value] * 4)
+
+
+async def test_union_keeps_text_in_calls_and_in_state_that_was_read(engine):
+    async def by_name(ctx):
+        await ctx.get("place", Path | str)
+        ctx.set("place", "home")
+        answer = await ctx.call_by_name("shop", "price", "12", key="k", type=Decimal | str)
+        return answer, await ctx.get("place", Path | str)
+
+    assert await engine.call(price["k"], "12") == "12"
+    assert await outcome(engine, by_name) == repr(("12", "home"))
+
+
+@pytest.mark.parametrize("hint", [bytes, bytes | None, bytes | str])
+@pytest.mark.parametrize("value", [b"null", b"\xff", b""])
+async def test_bytes_in_state_come_back(engine, hint, value):
+    async def through(ctx):
+        ctx.set("value", value)
+        return await ctx.get("value", hint)
+
+    assert await outcome(engine, through) == repr(value)
+
+
+async def test_state_may_change_its_type_on_purpose(engine):
+    async def migrates(ctx):
+        await ctx.get("lines", list[Line])
+        ctx.set("lines", [Charge(5)])
+        await ctx.get("count", int)
+        ctx.set("count", None)
+        ctx.clear("count")
+        ctx.set("count", "many")
+        return await ctx.get("lines", list[Charge]), await ctx.get("count", str)
+
+    assert await outcome(engine, migrates) == repr(([Charge(5)], "many"))
+
+
+@pytest.mark.parametrize("read", [lambda ctx: ctx.get("size", Size), lambda ctx: ctx.state_list("sizes", Size).read()])
+async def test_state_with_an_unknown_member_waits_and_is_not_overwritten(engine, read):
+    async def newer(ctx):
+        ctx.set("size", "xl")
+        ctx.state_list("sizes", str).append("xl")
+
+    async def older(ctx):
+        try:
+            await read(ctx)
+        except ValueError:
+            ctx.set("size", Size.SMALL)
+
+    await outcome(engine, newer)
+    with pytest.raises(HandlerFailed, match="Invalid enum value 'xl'"):
+        await outcome(engine, older)
+    [row] = [row for _, row in engine._driver.node.storage.scan(tables.INVOCATIONS, b"") if row.last_failure]
+    assert row.last_failure.failure.code == NEWER_FIELD
+
+
+async def test_report_on_unreadable_state_quotes_nothing_that_a_codec_hides():
+    async def misreads(ctx):
+        ctx.set("size", "secret")
+        await ctx.get("size", Size)
+
+    async with Engine([shop], codec=Scrambled()) as engine:
+        with pytest.raises(HandlerFailed):
+            await outcome(engine, misreads)
+        [failure] = [each.last_failure async for each in engine.invocations()]
+    assert "state 'size'" in failure
+    assert "secret" not in failure
+
+
+@pytest.mark.parametrize("item", [Engraved("ring", "forever"), LOSSY, Home(pet=Cat(name="Tom", lives=9))])
+async def test_reader_of_a_stream_is_told_of_a_subclass(engine, item):
+    async def emits(ctx):
+        await ctx.emit(item)
+
+    bodies.append(emits)
+    handle = await engine.send(run["k"], len(bodies) - 1)
+    stream = handle.stream(Line if isinstance(item, Line) else type(item))
+    with pytest.raises(InvalidValue, match=r"text|lives"):
+        await anext(stream)
+    assert [type(each) async for each in handle.stream(dict, offset=stream.offset)] == [dict]
+
+
+async def test_progress_that_would_lose_its_subclass_pauses_the_run(engine):
+    async def engrave() -> str:
+        if (line := last_progress(Line)) is None:
+            await record_progress(Engraved("ring", "forever"))
+            raise RetryableError("again")
+        return repr(line)
+
+    with pytest.raises(HandlerFailed, match="field `text` of Engraved"):
+        await outcome(engine, lambda ctx: ctx.run(engrave))
+
+
+async def test_call_by_name_that_would_lose_a_subclass_is_refused(engine):
+    def by_name(line):
+        return lambda ctx: ctx.call_by_name("shop", "add", {"line": line}, key="k")
+
+    assert "tea" in await outcome(engine, by_name({"sku": "tea", "text": "from a webhook"}))
+    with pytest.raises(TerminalError, match="field `text` of Engraved"):
+        await outcome(engine, by_name(Engraved("ring", "forever")))
+    with pytest.raises(TerminalError, match="field `text` of Engraved"):
+        await engine.call_by_name("shop", "add", {"line": Engraved("ring", "forever")}, key="k")
+
+
+async def test_result_that_its_caller_would_misread_pauses_the_run_after_its_work(engine):
+    done, results = [], [Line("tea")]
+
+    async def works(ctx):
+        await ctx.run(lambda: done.append(1))
+        return results[-1]
+
+    bodies.append(works)
+    with pytest.raises(HandlerFailed, match="is of type Line, and is read as dict"):
+        await engine.call(relay["k"], len(bodies) - 1)
+    await engine.settle()
+    [paused] = [each async for each in engine.invocations(status="paused")]
+    results.append("tea")
+    await engine.resume(paused.id)
+    assert await engine.attach(paused.id, str) == "tea"
+    assert done == [1]
+
+
+async def test_result_that_nobody_waits_for_is_stored_for_a_reader_with_a_precise_type(engine):
+    async def works(ctx):
+        return Line("tea")
+
+    bodies.append(works)
+    handle = await engine.send(relay["k"], len(bodies) - 1)
+    await engine.settle()
+    result = await handle.result()
+    with pytest.raises(TerminalError, match="is of type Line"):
+        result["sku"]
+    assert await engine.attach(handle.id, Line) == Line("tea")
+
+
+@pytest.mark.parametrize(("task", "problem"), [(notify, "its result is no JSON"), (name, "expected str, got bytes")])
+async def test_job_succeeds_with_a_result_that_raises_only_if_it_is_used(engine, task, problem):
+    async def waits(ctx):
+        await ctx.call(task)
+
+    assert await outcome(engine, waits) == "None"
+    result = await engine.call(task)
+    with pytest.raises(TerminalError, match=problem):
+        bool(result)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import field, make_dataclass
 
 import pytest
 
@@ -147,6 +148,23 @@ def test_a_journal_that_was_encoded_needs_its_codec() -> None:
     assert (without.end, without.lines) == ("failed", [])
     assert "was encoded by a codec, but the replay has none" in without.message
     assert "wrong key" in replay([app(before)], encoded, codec=OtherKey()).message
+
+
+@pytest.mark.parametrize(
+    ("fields", "end"), [(["owner", "balance"], "failed"), (["owner"], "ended"), (["owner", "credit", "note"], "ended")]
+)
+def test_a_renamed_field_is_named_unlike_an_added_or_a_removed_one(fields: list[str], end: str) -> None:
+    def code(names: list[str]) -> Code:
+        wallet = make_dataclass("Wallet", [(name, str, field(default="")) for name in names])
+
+        async def opens(ctx: Context) -> str:
+            return (await ctx.step(type=wallet)(wallet, "Ada", "100")).owner
+
+        return opens
+
+    replayed = replay([app(code(fields))], recording(code(["owner", "credit"])))
+    assert replayed.end == end
+    assert ("`credit`" in replayed.message and "`balance`" in replayed.message) == (end == "failed")
 
 
 def test_an_app_without_the_handler_is_refused() -> None:

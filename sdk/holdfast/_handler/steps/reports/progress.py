@@ -20,9 +20,10 @@ from holdfast._handler.steps.process.execution import note_progress
 from holdfast._handler.steps.process.thread_call import is_result_unneeded
 from holdfast._handler.steps.reports.progress_sender import INCREMENT_BYTES_MAX, ProgressSender
 from holdfast._handler.steps.reports.reporting import notes_of, running_step
+from holdfast._values.changes import LossyValue
 from holdfast._values.type_form import TypeForm
-from holdfast.errors import TerminalError
-from holdfast.serde import Serde, as_serde, serde_of
+from holdfast.errors import InvalidValue, TerminalError
+from holdfast.serde import Serde, as_serde, serde_of_message
 from holdfast_proto.journal.framing import SIZE_ADVICE, STEP_INCREMENTS_MAX
 from holdfast_proto.system.asyncio_internals import count_callbacks, running_loop
 
@@ -73,7 +74,8 @@ def record_progress(value: Any, /, *, serde: Serde[Any] | None = None) -> Awaita
     to discard the stream items that it has emitted, even if it continues from its progress.
     """
     invocation, step = running_step("record_progress")
-    content = wire.write_value(serde if serde is not None else serde_of(value), value, "the progress of a step")
+    chosen = serde if serde is not None else serde_of_message(value)
+    content = wire.write_value(chosen, value, "the progress of a step")
     if len(content) > PROGRESS_BYTES_MAX:
         raise _too_large(len(content), PROGRESS_BYTES_MAX)
     if invocation.payloads is not None and invocation.payloads.encoded_size(content) > ENCODED_PROGRESS_BYTES_MAX:
@@ -172,8 +174,14 @@ def last_progress(type: Any, default: Any = None, /) -> Any:
     A step that has called it may be handed over at its next `record_progress`."""
     notes = notes_of(*running_step("last_progress"))
     notes.resumes = notes.resumes or _ALLOWS_HANDOVER.get()
-    content = notes.progress
-    return default if content is None else wire.read_value(as_serde(type), content, "the progress of the step")
+    if (content := notes.progress) is None:
+        return default
+    try:
+        return wire.read_value(as_serde(type), content, "the progress of the step")
+    except InvalidValue as error:
+        if isinstance(error.__cause__, LossyValue):  # A retry would not help.
+            raise wire.lossy("the progress of the step", error.__cause__) from error
+        raise
 
 
 class _HandoverPoint:

@@ -188,4 +188,4 @@ def _plain_in_model(value: Any) -> Any:
 
 def _with_keys_and_zones(sent: Any, read: Any) -> Any:
     note = noted(sent, b"null")
-    return restored(read, Any, note) if note.endswith(NOTE_ENDINGS) else read
+    return restored(read, Any, note)[0] if note.endswith(NOTE_ENDINGS) else read

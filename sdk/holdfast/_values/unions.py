@@ -1,0 +1,93 @@
+"""Keeps a union from reading a value as another of its members, as ``Decimal | str`` would read the string "12".
+
+A string that is a whole value gets a remark. Any other part is refused if the writer knows the reader's type. The
+strings inside plain data get no remark, because most data has some that look like a number, a date or a UUID.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from types import NoneType, UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
+
+from holdfast._values.changes import SCALARS, LossyValue, cached_by_class, field_names, member_hints, type_parts
+from holdfast._values.hints import hint_of_member, narrowed
+from holdfast._values.json import format_type
+from holdfast._values.mode import MODE
+from holdfast._values.notes import Remarks, remarked
+from holdfast._values.parts import container_of
+
+_TEXT_TRAILER = remarked(b"", Remarks(is_text=True))
+_NUMBER_OR_TIME = r"\s*[-+]?\.?\d[\d.,:_ TZ+-]*(?:E[-+]?\d+)?\s*"
+_DURATION = r"[-+]?P[\dT][\d.TYMWDHS]+"
+_UUID = r"[\dA-F]{8}(?:-?[\dA-F]{4}){3}-?[\dA-F]{12}"
+_LOOKALIKE = re.compile(f"{_NUMBER_OR_TIME}|{_DURATION}|{_UUID}", re.IGNORECASE)
+LOOKALIKE_CHARACTERS_MAX = 100
+"""A longer string is not examined, which bounds the time that the pattern takes."""
+
+
+def is_lookalike(value: Any) -> bool:
+    """Return whether a value is a string that may be read as a decimal, a date, a time, a duration or a UUID."""
+    return type(value) is str and len(value) <= LOOKALIKE_CHARACTERS_MAX and _LOOKALIKE.fullmatch(value) is not None
+
+
+def as_text(data: bytes) -> bytes:
+    """Return the JSON of a string with the remark that it is one."""
+    return data + _TEXT_TRAILER if MODE.get().uses_notes and data.endswith(b'"') else data
+
+
+def with_text_marked(reader: Any, data: bytes) -> bytes:
+    """Prepare state or a message for a serde. A union would take any string for its bytes, but those travel raw."""
+    choices = choices_of(getattr(reader, "type_hint", None))
+    return as_text(data) if bytes in choices and str in choices and data.startswith(b'"') else data
+
+
+def choices_of(hint: Any) -> tuple[Any, ...]:
+    """Return the members of a union, and nothing for any other type."""
+    hint = hint if isinstance(hint, type) else getattr(hint, "__value__", hint)  # from a `type` statement
+    return get_args(hint) if get_origin(hint) in (Union, UnionType) else ()
+
+
+@cached_by_class
+def may_confuse(reader: Any) -> bool:
+    """Return whether a serde's type has a union whose members JSON may not tell apart."""
+    classes = [part for part in type_parts(reader.type_hint, set()) if isinstance(part, type)]
+    pending = [reader.type_hint, *(hint for kind in classes for hint in member_hints(kind))]
+    for hint in pending:  # The list grows.
+        choices = [each for each in choices_of(hint) if each is not NoneType]
+        if len(choices) > 1 and not all(isinstance(each, type) and each in SCALARS for each in choices):
+            return True
+        pending += get_args(hint)
+    return False
+
+
+def check_unions(hint: Any, sent: Any, read: Any) -> None:
+    """Raise LossyValue if a part of ``sent``, whose own class a union names, was read as another member."""
+    for place, kind, read_kind in _confusions(hint, sent, read, "$"):
+        raise LossyValue(
+            f"`{place}` is of type {format_type(kind)}, and would be read as {format_type(read_kind)}, since JSON does "
+            "not tell them apart. Declare only one of them, or give each a field of its own"
+        )
+
+
+def _confusions(hint: Any, sent: Any, read: Any, place: str) -> Iterator[tuple[str, Any, Any]]:
+    kind, read_kind = sent.__class__, read.__class__
+    if kind is not read_kind:
+        choices = choices_of(get_args(hint)[0] if get_origin(hint) is Annotated else hint)
+        is_named = any((get_origin(each) or each) is kind for each in choices)
+        if is_named and not field_names(kind) and not field_names(read_kind):  # `subclasses` compares objects.
+            yield place, kind, read_kind
+    if read_kind in SCALARS:
+        return
+    hint, container = narrowed(hint, read), container_of(read_kind)
+    if container is dict and container_of(kind) is dict:
+        members = [(key, f".{key}", sent[key], each) for key, each in read.items() if key in sent]
+    elif container is list and container_of(kind) is list:
+        members = [(at, f"[{at}]", *pair) for at, pair in enumerate(zip(sent, read, strict=False))]
+    else:
+        names = field_names(read_kind) if isinstance(sent, read_kind) else ()
+        members = [(name, f".{name}", getattr(sent, name, None), getattr(read, name, None)) for name in names]
+    for name, step, one, other in members:
+        if one.__class__ is not other.__class__ or one.__class__ not in SCALARS:
+            yield from _confusions(hint_of_member(hint, name), one, other, place + step)

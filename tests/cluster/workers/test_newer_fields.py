@@ -11,10 +11,7 @@ from pydantic.alias_generators import to_camel
 
 from holdfast import Client, Context, ObjectContext, RetryPolicy, Service, VirtualObject, Workflow, WorkflowContext
 from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
-from holdfast._handler.attempt.state_values import read_stored
-from holdfast._handler.journal.journal import Journal
 from holdfast._serving.worker.named_types import named_types
-from holdfast.serde import serde_for
 from holdfast_proto import endpoint_pb2 as ep
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
@@ -262,6 +259,30 @@ async def test_a_call_that_meets_state_of_the_ramp_moves_there_and_frees_its_key
         assert not await client.call_by_name("state", "is_new", key="a")
 
 
+async def test_an_item_of_a_list_waits_for_a_release_with_its_field(node):
+    def orders(kind):
+        service = VirtualObject("listed")
+
+        @service.handler
+        async def add(ctx: ObjectContext, order: kind) -> None:
+            ctx.state_list("orders", kind).append(order)
+
+        @service.handler
+        async def total(ctx: ObjectContext) -> int:
+            return sum(map(price, await ctx.state_list("orders", kind).read()))
+
+        return service
+
+    async with (
+        worker(node, "listed-1", orders(OLD)),
+        worker(node, "listed-2", orders(NEW), ramp=1),
+        Client(node.address) as client,
+        asyncio.timeout(60),
+    ):
+        await client.call_by_name("listed", "add", REDUCED, key="a")
+        assert await client.call_by_name("listed", "total", key="a") == 80
+
+
 async def test_an_operators_rollback_drops_no_field_and_no_retry_policy_ends_the_wait(node):
     def release(kind):
         service = Service("chosen", retry=RetryPolicy(max_attempts=1), on_max_attempts="kill")
@@ -305,14 +326,6 @@ def test_a_worker_declares_the_types_that_its_code_names_without_their_texts():
     check_fields(fields, b'{"name": "tea", "password": "hunter2"}', OLD("tea"))
     with pytest.raises(DroppedField):
         check_fields(fields, b'{"name": "tea", "password": "other"}', OLD("tea"))
-
-
-def test_an_item_of_a_list_waits_for_a_field_like_other_state():
-    journal = Journal("inv_1", 1_000)
-    journal.allow_lacked_fields([ep.NewerField(type="Order", name="discount", default="0")])
-    with pytest.raises(DroppedField, match="discount"):
-        read_stored(journal, serde_for(OLD), json.dumps(REDUCED).encode(), "an item", is_coded=False)
-    assert journal.failure is not None
 
 
 def test_the_error_for_a_typed_dict_does_not_name_another_type():

@@ -1,4 +1,7 @@
-"""Reads a value of state, whose writer has declared no type, as the type that its reader names."""
+"""Reads a value of state, whose writer has declared no type, as the type that its reader names.
+
+State that this code can't read ends the attempt, so that no fallback of the handler overwrites it.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +10,15 @@ from typing import Any
 
 from holdfast._calls import wire
 from holdfast._handler.attempt.fit import OTHER_CODE
-from holdfast._handler.attempt.invocation import outside_replay
-from holdfast._handler.attempt.newer_fields import ForeignValue, ValueMustWait, wait_for_fields
+from holdfast._handler.attempt.invocation import Invocation, outside_replay
+from holdfast._handler.attempt.newer_fields import ForeignValue, must_wait, renamed_field, wait_for_fields
 from holdfast._handler.attempt.received import TYPED_SERDES, stable
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, READING_RULES
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import fields_of, readable_classes
-from holdfast._values.fields import unread_members
+from holdfast._values.fields import renamings, unread_members
 from holdfast._values.unions import choices_of, with_text_marked
 from holdfast.errors import InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, type_name
@@ -58,14 +61,16 @@ def state_reader(type_or_serde: Any, rules: int) -> Serde[Any]:
     )
 
 
-def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any, is_coded: bool) -> wire.Decode[Any]:
+def state_decoder(
+    journal: Journal, invocation: Invocation, name: str, type_or_serde: Any, default: Any
+) -> wire.Decode[Any]:
     """Return the decoder for ``ctx.get``. It yields ``default`` for a stored None that the type does not allow."""
     what, has_fields = f"state {name!r}", False
     if type(type_or_serde) is type and type_or_serde in _SCALAR_SERDES:
         reader = serde = _SCALAR_SERDES[type_or_serde]
     else:
         serde = state_reader(type_or_serde, journal.rules)
-        reader = stable(journal, "state", name, serde) if (has_fields := may_lose_fields(serde)) else serde
+        reader = stable(journal, "state", name, serde) if (has_fields := _may_lose_fields(serde)) else serde
 
     def decode(notification: pb.Notification) -> Any:
         if not notification.HasField("value"):
@@ -76,43 +81,55 @@ def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any,
         except InvalidValue as error:
             if content == b"null":
                 return default
-            raise _waiting(journal, error, what, is_coded) from error.__cause__
+            raise _misfit(journal, invocation, what, error) from error.__cause__
         if has_fields:
-            warn_of_lost_fields(what, serde, content, value)
+            _check_unread_members(journal, invocation, what, serde, content, value)
         return value
 
     return decode
 
 
-def read_stored(journal: Journal, serde: Serde[Any], content: bytes, what: str, is_coded: bool) -> Any:
-    """Read an item of a list. Raises InvalidValue, and ends the attempt, if this code can't read all of it."""
+def read_item(
+    journal: Journal, invocation: Invocation, what: str, serde: Serde[Any], place: tuple[str, int], content: bytes
+) -> Any:
+    """Read an item of a list. ``place`` is for `stable`. Raises InvalidValue if this code can't read all of it."""
     try:
-        item = wire.read_value(serde, content, what)
+        item = wire.read_value(stable(journal, *place, serde), content, what)
     except InvalidValue as error:
-        raise _waiting(journal, error, what, is_coded) from error.__cause__
-    if journal.lacked_fields and journal.rules >= FIT_RULES:
-        wait_for_fields(journal, journal.lacked_fields, content, item)
+        raise _misfit(journal, invocation, what, error) from error.__cause__
+    if _may_lose_fields(serde):
+        if invocation.newer_fields and journal.rules >= FIT_RULES:
+            wait_for_fields(journal, invocation.newer_fields, content, item)
+        _check_unread_members(journal, invocation, what, serde, content, item)
     return item
 
 
-def _waiting(journal: Journal, error: InvalidValue, what: str, is_coded: bool) -> InvalidValue:
-    """End the attempt for state that this code can't read, so that no fallback of the handler overwrites it.
-
-    A codec does not encode this report, so with one it omits the reader's error, which may quote the value."""
-    if journal.rules < FIT_RULES or journal.failure is not None:
+def _misfit(journal: Journal, invocation: Invocation, what: str, error: InvalidValue) -> InvalidValue:
+    """A codec does not encode the report of a wait, so with one it omits the error, which may quote the value."""
+    if journal.rules < FIT_RULES:
         return error
-    problem = f"{what} does not fit the type that the code asks for. {OTHER_CODE}" if is_coded else str(error)
-    journal.stop_with(ValueMustWait(waiting := ForeignValue(problem)))
-    return waiting
+    if invocation.payloads is None:
+        return must_wait(journal, ForeignValue(*error.args))
+    return must_wait(journal, ForeignValue(f"{what} does not fit the type that the code asks for. {OTHER_CODE}"))
 
 
-def may_lose_fields(serde: Serde[Any]) -> bool:
+def _may_lose_fields(serde: Serde[Any]) -> bool:
     return serde.__class__ in TYPED_SERDES and _has_fields(serde)
 
 
-def warn_of_lost_fields(what: str, serde: Serde[Any], content: bytes, value: Any) -> None:
-    """Warn once about each field that the stored ``content`` has, and the ``value`` that was read from it lacks."""
-    for field in unread_members(content, value):
+def _check_unread_members(
+    journal: Journal, invocation: Invocation, what: str, serde: Serde[Any], content: bytes, value: Any
+) -> None:
+    """Warn once about each field that the stored ``content`` has, and the ``value`` that was read from it lacks.
+
+    Raises DroppedField for one that was evidently renamed, unless the node knows the field and so decides itself."""
+    if not (unread := unread_members(content, value)):
+        return
+    known = {name for _, name in invocation.retired_fields} | {each.name for each in invocation.newer_fields}
+    for renaming in renamings(content, value, set(unread) - known) if journal.rules >= FIT_RULES else ():
+        if renaming.is_evident:
+            raise must_wait(journal, renamed_field(renaming))
+    for field in unread:
         _warn(what, type_name(serde), field)
 
 

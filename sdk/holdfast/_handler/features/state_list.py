@@ -12,9 +12,9 @@ from typing import Any
 
 from holdfast._calls import wire
 from holdfast._handler.attempt.core import Operations
-from holdfast._handler.attempt.received import stable
+from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.state import state_key
-from holdfast._handler.attempt.state_values import may_lose_fields, read_stored, warn_of_lost_fields
+from holdfast._handler.attempt.state_values import read_item
 from holdfast._handler.journal.errors import ProtocolError
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mistakes import write_value
@@ -38,9 +38,9 @@ class DurableList(StateList[Any], Operations):
         name: str,
         serde: Serde[Any],
         journal: Journal,
+        invocation: Invocation,
         runner: Runner,
         check_writes: Callable[[str], None],
-        is_coded: bool,
     ) -> None:
         self._key = state_key(name)
         self._what = f"an item of list {name!r}"
@@ -48,7 +48,7 @@ class DurableList(StateList[Any], Operations):
         self._journal = journal
         self._runner = runner
         self._check_writes = check_writes
-        self._is_coded = is_coded
+        self._invocation = invocation
 
     def length(self) -> Future[int]:
         return self._read(0, 0, lambda notification: notification.list_range.length)
@@ -136,16 +136,10 @@ class DurableList(StateList[Any], Operations):
         if len(values) != found.end - found.first:
             raise ProtocolError(f"the node sent {len(values)} of the {found.end - found.first} items that were read")
         source = f"list {self._key.decode()}"
-        items = [
-            read_stored(
-                self._journal, stable(self._journal, source, position, self._serde), value, self._what, self._is_coded
-            )
+        return [
+            read_item(self._journal, self._invocation, self._what, self._serde, (source, position), value)
             for position, value in enumerate(values, found.first)
         ]
-        if may_lose_fields(self._serde):
-            for content, item in zip(values, items, strict=True):
-                warn_of_lost_fields(self._what, self._serde, content, item)
-        return items
 
 
 def _index(value: object, what: str) -> int:

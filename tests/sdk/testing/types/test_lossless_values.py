@@ -1,6 +1,7 @@
 """A value comes back from state, steps and messages as it was given, or its write pauses the run."""
 
-from dataclasses import dataclass
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
@@ -446,6 +447,35 @@ async def test_state_with_an_unknown_member_waits_and_is_not_overwritten(engine,
         await outcome(engine, older)
     [row] = [row for _, row in engine._driver.node.storage.scan(tables.INVOCATIONS, b"") if row.last_failure]
     assert row.last_failure.failure.code == NEWER_FIELD
+
+
+def wallet(**defaults):
+    return make_dataclass("Wallet", [(name, int, field(default=each)) for name, each in defaults.items()])
+
+
+@pytest.mark.parametrize("is_list", [False, True])
+@pytest.mark.parametrize(
+    ("later", "waits"),
+    [
+        (wallet(id=0, balance=0, points=0), True),
+        (wallet(id=0, balance=100, points=0), False),
+        (wallet(id=0, points=0, level=0), False),
+        (wallet(id=0, points=0), False),
+    ],
+)
+async def test_state_waits_for_an_evidently_renamed_field_that_no_node_knows(engine, later, waits, is_list):
+    async def stores(ctx):
+        earlier = wallet(id=0, credit=0, points=0)
+        ctx.set("wallet", earlier(1, 100, 5))
+        ctx.state_list("wallets", earlier).append(earlier(1, 100, 5))
+
+    async def reads(ctx):
+        with suppress(ValueError):
+            return await (ctx.state_list("wallets", later).read() if is_list else ctx.get("wallet", later))
+
+    await outcome(engine, stores)
+    with pytest.raises(HandlerFailed, match=r"`credit`.* `balance`") if waits else nullcontext():
+        assert "points=5" in await outcome(engine, reads)
 
 
 async def test_report_on_unreadable_state_quotes_nothing_that_a_codec_hides():

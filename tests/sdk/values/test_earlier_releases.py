@@ -27,7 +27,7 @@ def without_keys(text):
 
 
 def is_as_good(before, now):
-    """A converted value may now keep its keys or all its classes, or be refused before it has an effect."""
+    """A converted value may now keep its keys or all its classes, or pause its run."""
     if now.get("arrived") in (
         before["arrived"],
         before["sent"],
@@ -41,7 +41,7 @@ def is_as_good(before, now):
     if "Struct()" in before["arrived"]:  # That release took a class that no module holds for msgspec's empty base.
         return "Struct()" not in now.get("arrived", "")
     if "arrived" not in now:
-        return now["place"] not in ("step", "result") and re.search("not arrive unchanged|can't be stored", str(now))
+        return now["place"] != "step" and re.search("not arrive unchanged|can't be stored", str(now))
     return without_keys(now["arrived"]) == without_keys(before["arrived"])
 
 

@@ -14,6 +14,7 @@ from typing import Any, cast
 from holdfast._calls import wire
 from holdfast._handler.attempt.callers import body_for
 from holdfast._handler.attempt.invocation import CURRENT, Invocation
+from holdfast._handler.attempt.output import write_answer
 from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.steps.model.references import STEP_DRAWS
 from holdfast._handler.steps.model.resources import (
@@ -30,6 +31,7 @@ from holdfast.resources import Provider
 from holdfast.testing._eager.threads import block_on, call_blocking
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
+from holdfast_proto.protocol_pb2 import InputCommandMessage
 from holdfast_proto.system.asyncio_internals import running_loop
 from holdfast_proto.system.wall_clock import wall_clock_ms
 
@@ -112,7 +114,9 @@ class Job:
         self._end()
 
     def _succeed(self, value: Any) -> None:
-        self.result = wire.write_value(self._task.output, value, f"the result of {self._task.path}")
+        self.result = write_answer(
+            self._task.output, value, f"the result of {self._task.path}", InputCommandMessage(), CURRENT_RULES
+        )
         self._end()
 
     def _end(self) -> None:

@@ -112,6 +112,12 @@ class HandlerClock(msgspec.Struct, eq=False):
         """Like `sleep`, for a wait of the SDK's own, which does not advance the handler's clock."""
         self._issue(self._node.now_ms() + length_ms, waiter, name)
 
+    def is_next_sleep(self, name: str, *, if_new: bool) -> bool:
+        """Return whether the next recorded command is a sleep of this name, or ``if_new`` past the journal's end."""
+        if (recorded := self._journal.peek()) is None:
+            return if_new
+        return recorded[0] == _SLEEP and pb.SleepCommandMessage.FromString(recorded[1]).name == name
+
     def slept(self, wake_up_ms: int) -> None:
         """Advance the handler's clock to the wake-up time of a completed sleep."""
         self._reached(wake_up_ms)

@@ -37,9 +37,9 @@ from holdfast._handler.runners.clock import NEVER_MS, SLEEP_MS_MAX, HandlerClock
 from holdfast._handler.runners.handling import TASK_GROUPS, TASK_HANDLING, handling_of
 from holdfast._handler.runners.runner import Checks, SignalFuture
 from holdfast._handler.runners.tasks import NAMED_TASK, DurableTask, NamedTask, TaskCoroutine
+from holdfast._handler.runners.timers import Timer
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import NotDurable, Suspended
-from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.system.asyncio_internals import (
     CustomLoop,
     abandon_task,
@@ -126,6 +126,8 @@ class InvocationLoop(CustomLoop):
         """The number of the latest task or future. They are numbered in program order."""
         self.waited_at = 0
         """The `last_number` when the handler last waited."""
+        self.blocked_at = 0
+        """The `last_number` when it last had nothing to deliver in this attempt, which is when steps begin."""
         self.has_created_tasks = False
         self._clock = clock
         self._main: asyncio.Task[Any] | None = None
@@ -300,9 +302,9 @@ class InvocationLoop(CustomLoop):
             self.call_soon(run_timer, handle)
         elif delay_ms > SLEEP_MS_MAX:
             if sleeping_future(handle) is not None:  # Unlike a timeout, it may be all that the handler waits for.
-                self._clock.sleep_until(NEVER_MS, _Timer(handle, self, self._clock))
+                self._clock.sleep_until(NEVER_MS, Timer(handle, self, self._clock, 0))
         else:
-            timer = _Timer(handle, self, self._clock)
+            timer = Timer(handle, self, self._clock, ceil(delay_ms))
             timer.due_ms = self._clock.sleep(ceil(delay_ms), timer)
         return handle
 
@@ -455,45 +457,6 @@ def exit_handlers(outer: asyncio.AbstractEventLoop | None, entered: Any) -> None
     hooks, interrupted = entered
     sys.set_asyncgen_hooks(*hooks)
     leave_loop(outer, interrupted)
-
-
-class _Timer:
-    """A callback that waits for a durable sleep."""
-
-    __slots__ = ("_clock", "_handle", "_loop", "due_ms")
-
-    def __init__(self, handle: asyncio.TimerHandle, loop: InvocationLoop, clock: HandlerClock) -> None:
-        self._handle = handle
-        self._loop = loop
-        self._clock = clock
-        self.due_ms = 0
-
-    @property
-    def awaited(self) -> bool:
-        return not self._handle.cancelled()
-
-    @property
-    def future(self) -> asyncio.Future[Any] | None:
-        return None if self._handle.cancelled() else sleeping_future(self._handle)
-
-    @property
-    def is_timeout(self) -> bool:
-        return self.awaited and self.future is None
-
-    def complete(self, notification: pb.Notification) -> None:
-        self._clock.slept(self.due_ms)
-        if not self._handle.cancelled():
-            if self.is_timeout:
-                self._loop.invocation.error_origins.setbacks += 1
-            self._loop.call_soon(run_timer, self._handle)
-
-    def fail(self, error: BaseException) -> None:
-        """Raise ``error`` in an ``asyncio.sleep``. Other timers, such as timeouts, have no future to fail."""
-        future = sleeping_future(self._handle)
-        if future is not None:
-            self._handle.cancel()
-            if not future.done():
-                future.set_exception(error)
 
 
 async def _awaited(future: asyncio.Future[T]) -> T:

@@ -158,7 +158,15 @@ class OwedTasks:
         return task if self._waits_in_cleanup(task) else self._creator_in_cleanup(task)
 
     def _creator_in_cleanup(self, task: DurableTask[Any]) -> DurableTask[Any] | None:
-        return next((it for it in self._creators(task) if self._may_clean_up(it) and self._waits_in_cleanup(it)), None)
+        """Ordinary work from before the cancellation serves only cleanup that waits for tasks, not for its own work."""
+        child = task
+        for creator in self._creators(task):
+            if self._may_clean_up(creator) and self._waits_in_cleanup(creator):
+                is_ordinary = child.serial in self._awaited and not child.is_cleanup
+                if not (is_ordinary and self._work.is_open_in(creator)):
+                    return creator
+            child = creator
+        return None
 
     def _waits_in_cleanup(self, task: DurableTask[Any]) -> bool:
         """An exit may return the future of its step, and then has no frame."""

@@ -376,3 +376,25 @@ async def test_the_end_of_a_failed_run_does_not_interrupt_the_cleanup_of_a_corou
         )
 
     assert await ledger_of(code, replay="never") == ["refunded"]
+
+
+@pytest.mark.parametrize("cleanup", [in_finally, in_clause, in_exit])
+async def test_a_cancellation_during_the_cleanup_lets_the_rest_begin_nothing(cleanup):
+    async def refund(ctx):
+        await by_step(ctx)
+        await ctx.run(asyncio.sleep, 0.01)
+
+    async def code(ctx: Context) -> None:
+        await cleanup(ctx, gather_coroutines, refund)
+
+    services, handler = served(code)
+    async with Engine(services) as engine:
+        run = await engine.send(handler)
+        await until(lambda: bank.is_cleaning_up)
+        await pass_time(engine, 2)
+        await engine.cancel(run.id)
+        await pass_time(engine, 2)
+        bank.answers.set()
+        with pytest.raises(TerminalError, match="declined"):
+            await run.result()
+    assert bank.ledger == ["charged", "refunded"]

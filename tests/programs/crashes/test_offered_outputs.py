@@ -24,6 +24,7 @@ from holdfast import Context, Interceptor, Limit, RetryPolicy, Service, Terminal
 from holdfast._handler.attempt.offers import OFFER_BYTES_MAX
 from holdfast._handler.steps.process.task_search import TASKS_MAX, TaskSearch
 from holdfast._serving.sessions.session import AttemptStream
+from holdfast._values.placeholder import Placeholder, message_of
 from holdfast.flask import ApplicationContext
 from holdfast.logging import InvocationFilter
 from holdfast.serde import JsonSerde
@@ -80,7 +81,8 @@ def play(service: Service, story: Callable[[CrashRig], Awaitable[Any]], *, offer
 
 async def outcome_of(call: Awaitable[Any]) -> Any:
     try:
-        return await call
+        result = await call
+        return message_of(result) if type(result) is Placeholder else result
     except TerminalError as error:
         return error.code
 

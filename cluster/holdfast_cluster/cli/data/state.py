@@ -25,6 +25,7 @@ from holdfast_cluster.cli.common.output import (
 from holdfast_cluster.cli.common.target import body_bytes
 from holdfast_cluster.cli.data.list_items import read_list
 from holdfast_partition_processor.model.features.scope import BadScope, check, split, within
+from holdfast_proto.values.notes import without_note
 
 if TYPE_CHECKING:
     from holdfast_proto import admin_pb2
@@ -328,7 +329,7 @@ def _show_value(entries: dict[str, bytes], lists: list[str], service: str, key: 
     if as_json:
         print_json({"service": service, "key": key, "name": name, "value": value_of(entries[name])})
     else:
-        print_value(entries[name])
+        print_value(without_note(entries[name]))
 
 
 def _print_outcome(message: str, document: dict[str, Any], as_json: bool) -> None:

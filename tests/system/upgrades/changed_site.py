@@ -150,16 +150,12 @@ class Send(NamedTuple):
 
     def outcomes_on(self, release):
         """Return the table's outcome, and those that the manual allows in its place."""
-        outcome = self.callee.outcome(self.release, release)
+        outcome, change = self.callee.outcome(self.release, release), self.callee.change
         if outcome is WAITS and self.sender == "client's call":  # Its caller can react.
             return {WAITS, FAILS, REFUSED}
-        # A schedule is not created if only one of the releases takes a body.
-        return {outcome, REFUSED} if self.sender == "schedule" and not self._always_has_body else {outcome}
-
-    @property
-    def _always_has_body(self):
-        change = self.callee.change
-        return all((change.old_call, change.new_call)) and "bytes" not in change.old + change.new
+        # A node accepts no call and no schedule with another kind of body than the version in use takes.
+        may_have_other_body = not (change.old_call and change.new_call) or "bytes" in change.old + change.new
+        return {outcome, REFUSED} if may_have_other_body and self.sender in ("client's call", "schedule") else {outcome}
 
 
 class Worker(NamedTuple):

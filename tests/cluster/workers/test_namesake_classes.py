@@ -2,10 +2,12 @@
 
 import json
 import sys
+from dataclasses import make_dataclass
 from types import ModuleType
 
 import pytest
 
+from holdfast import Event
 from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
 from holdfast._serving.worker import named_types as declaring
 from holdfast._values.type_names import is_full_name
@@ -117,3 +119,12 @@ def test_full_names_are_left_out_first_and_those_of_namesakes_last(release, monk
         text = release(use=USES["nested"])
         assert json.loads(text).keys() == titles | kept
     assert len(caplog.records) == 1
+
+
+def test_the_type_of_an_awaited_event_is_found():
+    paid = Event("paid", list[make_dataclass("Payment", [("cents", int)])])
+
+    async def wait(ctx):
+        await ctx.wait_for(paid["k"])
+
+    assert json.loads(declaring.named_types([wait]))["Payment"].keys() == {"cents"}

@@ -133,8 +133,8 @@ def _is_exception(kind, change):
     """Return whether the manual gives this kind of callee another outcome than the table."""
     if kind == "failure":  # It ignores the input, or takes the whole body.
         return any(re.fullmatch(r"(\w+(: dict|: bytes)?(=\w+)?)?", each) for each in (change.old, change.new))
-    if kind == "state":  # It has no declaration. What can't be read raises, and is retried like any error.
-        return bool(re.search("required|validator|check|alias_path|bytes|reordered", change.name))
+    if kind == "state":  # It has no declaration, so a computed field looks like a renamed one.
+        return bool(re.search("bytes|reordered|computed_field", change.name))
     return kind in MESSAGES and change.name.startswith("typed_dict")  # Its value is a dict, which names no class.
 
 

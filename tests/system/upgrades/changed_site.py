@@ -24,7 +24,7 @@ from tests.waiting import eventually
 SECONDS_MAX = 120
 REFUSED = "refused"
 """The outcome of a send that has raised, or whose row the outbox keeps."""
-_MISFIT = re.compile("is not valid: |does not fit: |a value has the field `")
+_MISFIT = re.compile("is not valid: |does not fit|a value has the field `")
 PROGRAM = """
 import os, sqlite3, sys, time
 from concurrent.futures import ThreadPoolExecutor
@@ -153,9 +153,10 @@ class Send(NamedTuple):
         outcome, change = self.callee.outcome(self.release, release), self.callee.change
         if outcome is WAITS and self.sender == "client's call":  # Its caller can react.
             return {WAITS, FAILS, REFUSED}
-        # A node accepts no call and no schedule with another kind of body than the version in use takes.
+        # A node refuses these if they have another kind of body than the version in use takes.
         may_have_other_body = not (change.old_call and change.new_call) or "bytes" in change.old + change.new
-        return {outcome, REFUSED} if may_have_other_body and self.sender in ("client's call", "schedule") else {outcome}
+        is_checked = self.sender in ("client's call", "client's or_start", "schedule")
+        return {outcome, REFUSED} if may_have_other_body and is_checked else {outcome}
 
 
 class Worker(NamedTuple):

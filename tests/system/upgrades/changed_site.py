@@ -24,7 +24,7 @@ from tests.waiting import eventually
 SECONDS_MAX = 120
 REFUSED = "refused"
 """The outcome of a send that has raised, or whose row the outbox keeps."""
-_MISFIT = re.compile("is not valid: |does not fit|a value has the field `")
+_MISFIT = re.compile("is not valid: |does not fit|a value has the field `|ForeignValue: ")
 PROGRAM = """
 import os, sqlite3, sys, time
 from concurrent.futures import ThreadPoolExecutor

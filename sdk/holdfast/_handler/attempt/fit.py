@@ -58,6 +58,7 @@ def read_arguments(
     is_own = has_own_shape and (_has_same_types(sender, own) if sender.digest else not origin.is_foreign)
     if is_own and not origin.newer_fields:
         return parameters.decode(body, wrap)
+    problem = None
     try:
         if is_own:
             reading = read_own(parameters, body, wrap)
@@ -72,7 +73,7 @@ def read_arguments(
         # A sender that waits for the answer, or that has not declared its types, is judged by the version in use.
         is_judged_by_sender = sender.digest and definition.misfits_wait and not sender.is_answered
         if not is_own and (is_judged_by_sender or origin.is_foreign):
-            raise ForeignValue(f"{error}. {OTHER_CODE}") from None
+            raise ForeignValue(f"{error}. {OTHER_CODE}", "" if problem else error) from None
         raise
     check_fields(origin.newer_fields, body, reading.value)
     return reading.arguments

@@ -133,7 +133,7 @@ class MessageReader:
         if journal.commands_left and (journal.rules < FIT_RULES or self._was_set_aside(sent, position)):
             return False  # An earlier attempt has decided.
         if journal.failure is None:
-            journal.stop_with(ValueMustWait(ForeignValue(f"{self._what}: {problem}. {OTHER_CODE}")))
+            journal.stop_with(ValueMustWait(ForeignValue(f"{self._what}: {problem}. {OTHER_CODE}", misfit or "")))
         return True
 
     def _need_of_other_code(self, sent: pb.Value, misfit: Exception | None) -> str | None:

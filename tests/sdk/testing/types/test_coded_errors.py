@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import make_dataclass
+from enum import Enum
+from typing import Any
 
 import pytest
 
@@ -12,7 +15,7 @@ from holdfast._handler.attempt.coded_errors import CodedErrors
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import CODED_ERROR_RULES, rules_field
 from holdfast.codec import PLAINTEXT
-from holdfast.testing import Engine
+from holdfast.testing import Engine, HandlerFailed
 from holdfast.testing._driver import EngineConnection
 from holdfast_proto import protocol_pb2 as pb
 from tests.sdk.testing.scrambled_codec import SECRET, Scrambled, stored_bytes
@@ -169,3 +172,27 @@ def test_traceback_loses_its_messages_and_its_source() -> None:
     frame = '  File "shop.py", line 3, in pay\n'
     trace = f"Traceback (most recent call last):\n{frame}    pay('ada')\nshop.Declined: ada\nada\n"
     assert frames_and_classes(trace) == f"Traceback (most recent call last):\n{frame}shop.Declined\n"
+
+
+@pytest.mark.parametrize("is_signal", [False, True])
+async def test_report_of_a_wait_quotes_no_value(is_signal: bool) -> None:
+    def release(cards: list[str]) -> tuple[Service, Any, type]:
+        kind = make_dataclass("Payment", [("card", Enum("Card", {card: card for card in cards}, type=str))])
+
+        async def pay(ctx, payment):
+            await ctx.signal("paid", kind)
+
+        pay.__annotations__ = {"ctx": Context, "payment": kind}
+        service = Service("till")
+        return service, service.handler(pay), kind
+
+    (till, pay, payment), (_, newer_pay, newer_payment) = release(["cash"]), release(["cash", SECRET])
+    async with Engine([till], codec=Scrambled()) as engine:
+        run = await (engine.send(pay, payment("cash")) if is_signal else engine.send(newer_pay, newer_payment(SECRET)))
+        if is_signal:
+            await engine.signal(run.id, "paid", newer_payment(SECRET))
+        with pytest.raises(HandlerFailed, match="does not fit"):
+            await run.result()
+        [failure] = [each.last_failure async for each in engine.invocations()]
+        assert "does not fit" in failure
+        assert SECRET.encode() not in stored_bytes(engine)

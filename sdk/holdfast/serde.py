@@ -45,7 +45,6 @@ from holdfast._values.pydantic_serde import (
 )
 from holdfast._values.reading import read_with_note
 from holdfast._values.subclasses import check_own_fields, holds_subclass
-from holdfast._values.unions import as_text, is_lookalike
 from holdfast._values.unset_fields import MARK, read_with_unset
 from holdfast.errors import InvalidValue
 from holdfast_proto.values.notes import BASE64_MARK, NOTE_ENDINGS
@@ -93,9 +92,9 @@ class Serde(Protocol[T]):
     unchanged.
 
     **Keys and time zones.** If a value has a ``ZoneInfo``, or a dict whose keys are numbers, UUIDs, dates or times, its
-    JSON ends in white space that notes this. So may a string that looks like one of those. HTTP callers don't get the
-    note. A datetime keeps only its offset if its zone is of another class, is unknown to the reader's system, or has
-    changed its rules for that time.
+    JSON ends in white space that notes this. HTTP callers, readers of ``bytes`` and your own Serde don't get the note.
+    A datetime keeps only its offset if its zone is of another class, is unknown to the reader's system, or has changed
+    its rules for that time.
 
     **Tables** are recorded as compressed Arrow, and the size limit applies to the compressed form. NumPy arrays, and
     pandas' columns of the types ``object`` and ``category``, are not compressed.
@@ -285,10 +284,6 @@ class _OwnClassSerde(JsonSerde[Any]):
         super().__init__(Any)
         self._is_message = is_message
         self._encode = _TYPED_ENCODER.in_order
-
-    def serialize(self, value: Any) -> bytes:
-        data = JsonSerde.serialize(self, value)  # pyright: ignore[reportUnknownMemberType]
-        return as_text(data) if is_lookalike(value) else data
 
     def _noted(self, value: Any, data: bytes) -> bytes:
         if MODE.get().refuses_losses:

@@ -21,6 +21,7 @@ from typing import Generic, Self, TypeVar
 
 from holdfast._calls.wire import from_failure
 from holdfast._client.connection import Connection
+from holdfast._values.notes import for_reader
 from holdfast._values.placeholder import Placeholder, message_of
 from holdfast.errors import InvalidValue
 from holdfast.serde import Serde
@@ -73,7 +74,7 @@ class ItemStream(AsyncIterator[T | Rewind], Generic[T]):
     def take(self) -> T | Rewind:
         """Return the next buffered item. Raises InvalidValue, and `offset` then stays before that item."""
         offset, content = self._ready.popleft()
-        item = content if isinstance(content, Rewind) else self._serde.deserialize(content)
+        item = content if isinstance(content, Rewind) else self._serde.deserialize(for_reader(self._serde, content))
         if type(item) is Placeholder:
             raise InvalidValue(message_of(item))
         self.offset = offset

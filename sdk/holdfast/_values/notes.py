@@ -134,6 +134,23 @@ def restored(value: T, hint: Any, data: bytes) -> tuple[T, Remarks | None]:
     return cast("T", _restored(value, hint if _has_keys(note) else None, note)), remarks
 
 
+def as_plain_json(data: bytes) -> bytes:
+    """Return JSON without its note. Any other bytes stay as they are, even if they end like a note."""
+    if not (data.endswith(NOTE_ENDINGS) and MODE.get().uses_notes):
+        return data
+    try:
+        _note_in(data)
+        msgspec.json.decode(data, type=msgspec.Raw)
+    except (InvalidValue, msgspec.DecodeError, RecursionError):
+        return data
+    return without_note(data) + mark_of(data)
+
+
+def for_reader(serde: Any, data: bytes) -> bytes:
+    """Return what to give a serde of a value that another may have written. Only our JSON serdes know notes."""
+    return data if hasattr(serde, "reads_models") else as_plain_json(data)
+
+
 def _note_in(data: bytes) -> _Note:
     packed = note_in(data)
     try:

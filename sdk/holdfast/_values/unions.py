@@ -1,12 +1,11 @@
 """Keeps a union from reading a value as another of its members, as ``Decimal | str`` would read the string "12".
 
-A string that is a whole value gets a remark. Any other part is refused if the writer knows the reader's type. The
-strings inside plain data get no remark, because most data has some that look like a number, a date or a UUID.
+That needs a writer that knows the union. A string that is a whole value then gets a remark, and any other part is
+refused. Other strings get no remark: their writer may well mean the date or the number that they spell.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
@@ -19,17 +18,6 @@ from holdfast._values.notes import Remarks, remarked
 from holdfast._values.parts import container_of
 
 _TEXT_TRAILER = remarked(b"", Remarks(is_text=True))
-_NUMBER_OR_TIME = r"\s*[-+]?\.?\d[\d.,:_ TZ+-]*(?:E[-+]?\d+)?\s*"
-_DURATION = r"[-+]?P[\dT][\d.TYMWDHS]+"
-_UUID = r"[\dA-F]{8}(?:-?[\dA-F]{4}){3}-?[\dA-F]{12}"
-_LOOKALIKE = re.compile(f"{_NUMBER_OR_TIME}|{_DURATION}|{_UUID}", re.IGNORECASE)
-LOOKALIKE_CHARACTERS_MAX = 100
-"""A longer string is not examined, which bounds the time that the pattern takes."""
-
-
-def is_lookalike(value: Any) -> bool:
-    """Return whether a value is a string that may be read as a decimal, a date, a time, a duration or a UUID."""
-    return type(value) is str and len(value) <= LOOKALIKE_CHARACTERS_MAX and _LOOKALIKE.fullmatch(value) is not None
 
 
 def as_text(data: bytes) -> bytes:

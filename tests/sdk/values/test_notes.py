@@ -90,13 +90,7 @@ VALUES = [
     (Opening, Opening(at=time(9, tzinfo=BERLIN), visitors={AT: 1})),
     (dict[datetime, int], {AT: 1, AT.replace(day=1, tzinfo=PARIS): 2, FIXED.replace(day=2): 3}),
     (dict, {AT: {time(9, tzinfo=BERLIN): 1}, "a": 2}),
-    (Decimal | str, "12"),
-    (Decimal | str, "1e3"),
     (Decimal | str, Decimal(12)),
-    (date | str | None, "2027-01-02"),
-    (datetime | str, "2027-03-27T09:00:00+01:00"),
-    (timedelta | str, "PT1S"),
-    (str | UUID, str(UUID(int=1))),
     (Decimal, Decimal(12)),
     (deque[datetime], deque([AT])),
     (tuple[datetime, dict], (AT, {7: 1})),
@@ -144,9 +138,22 @@ def test_declared_keys_stay_as_declared():
     assert serde_for(Page[dict[str, int]]).deserialize(serde_of({}).serialize({"items": [{7: 1}]})).items == [{"7": 1}]
 
 
-def test_text_is_still_converted_for_a_reader_that_takes_no_text():
-    assert serde_for(Decimal | None).deserialize(serde_of("").serialize("12")) == Decimal(12)
-    assert serde_for(Decimal | str).deserialize(b'"12"') == Decimal(12)
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        (Decimal, "12"),
+        (Decimal, "1e3"),
+        (date, "2027-01-02"),
+        (datetime, "2027-03-27T09:00:00+01:00"),
+        (timedelta, "PT1S"),
+        (UUID, str(UUID(int=1))),
+    ],
+)
+def test_union_keeps_a_string_only_if_its_writer_knows_the_union(kind, text):
+    reader = serde_for(kind | str | None)
+    assert reader.deserialize(reader.serialize(text)) == text
+    assert serde_of(text).serialize(text) == json.dumps(text).encode()
+    assert isinstance(reader.deserialize(serde_of(text).serialize(text)), kind)
 
 
 def test_members_of_a_list_do_not_share_their_zones_when_read_as_a_set():

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from holdfast._calls.declaration import classes_read_by, declaration_of_message
@@ -26,6 +27,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, SET_ASIDE_RULES
 from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
+from holdfast._values.notes import for_reader
 from holdfast._values.unions import with_text_marked
 from holdfast.errors import AttemptStopped, TerminalError
 from holdfast.serde import Serde, type_name
@@ -117,7 +119,8 @@ class MessageReader:
         serde = stable(self._journal, self._source, place, self._serde)
         self._value = self._error = None
         try:
-            content = with_text_marked(self._serde, sent.value.content)
+            content = read_under(self._journal.rules, partial(for_reader, self._serde), sent.value.content)
+            content = with_text_marked(self._serde, content)
             self._value = read_under(self._journal.rules, serde.deserialize, content)
         except (ValueError, TypeError, TerminalError) as error:
             return error

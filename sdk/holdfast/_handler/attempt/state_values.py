@@ -19,6 +19,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import fields_of, readable_classes
 from holdfast._values.fields import renamings, unread_members
+from holdfast._values.notes import for_reader
 from holdfast._values.unions import choices_of, with_text_marked
 from holdfast.errors import InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, type_name
@@ -75,7 +76,7 @@ def state_decoder(
     def decode(notification: pb.Notification) -> Any:
         if not notification.HasField("value"):
             return default
-        content = notification.value.content
+        content = for_reader(serde, notification.value.content)
         try:
             value = wire.read_value(reader, content, what)
         except InvalidValue as error:
@@ -94,7 +95,7 @@ def read_item(
 ) -> Any:
     """Read an item of a list. ``place`` is for `stable`. Raises InvalidValue if this code can't read all of it."""
     try:
-        item = wire.read_value(stable(journal, *place, serde), content, what)
+        item = wire.read_value(stable(journal, *place, serde), for_reader(serde, content), what)
     except InvalidValue as error:
         raise _misfit(journal, invocation, what, error) from error.__cause__
     if _may_lose_fields(serde):

@@ -21,7 +21,7 @@ from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.open_types import Kept, check_kept
 from holdfast._values.parts import BUILTINS, is_plain_json
 from holdfast._values.subclasses import check_classes, check_stored_subclasses, outermost
-from holdfast._values.unions import as_text, choices_of
+from holdfast._values.unions import choices_of
 from holdfast.serde import Serde, serde_if_any, serde_of, write_part
 
 _WAY_OUT = "To change the type of this state, clear it first"
@@ -33,7 +33,8 @@ def write_state(journal: Journal, state: State, name: str, value: Any, serde: Se
         try:
             content = (serde if serde is not None else serde_of(value)).serialize(value)
             kind = type(value)  # pyright: ignore[reportUnknownVariableType]
-            is_exact = kind in SCALARS and state.read_types.get(name, kind) is kind
+            # A string may be the JSON form of whatever its reader names, such as a date.
+            is_exact = kind is str or (kind in SCALARS and state.read_types.get(name, kind) is kind)
             if serde is None and not is_exact and MODE.get().refuses_losses:
                 return _checked(journal, state, name, value, content)
         except LossyValue as error:
@@ -59,8 +60,6 @@ def _checked(journal: Journal, state: State, name: str, value: Any, content: byt
         if bytes in choices and value.__class__ is bytes and reader.deserialize(content) != value:
             raise LossyValue(f"{format_type(hint)} would read these bytes as JSON. Read the state as `bytes`")
         return content
-    if value.__class__ is str and str in choices and reader.deserialize(content).__class__ is not str:
-        content = as_text(content)
     try:
         read = reader.deserialize(content)
     except Exception as error:  # A validator may raise anything.

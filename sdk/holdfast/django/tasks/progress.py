@@ -52,6 +52,8 @@ class InputSerde:
     """
 
     content_type = JSON
+    reads_models = False
+    """Marks a serde that reads JSON with its note; see `for_reader`."""
 
     def json_schema(self) -> dict[str, Any] | None:
         return JsonSerde[TaskRequest](TaskRequest).json_schema()

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
-from pathlib import Path
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
@@ -28,6 +27,7 @@ from holdfast._handler.journal.rules import LOSSLESS_RULES, rules_field
 from holdfast.testing import Engine, HandlerFailed
 from holdfast_partition_processor.model import tables
 from holdfast_proto.features.workers import NEWER_FIELD
+from holdfast_proto.values.notes import BASE64_MARK, NOTE_ENDINGS, with_note
 from tests.sdk.testing.scrambled_codec import Scrambled
 
 T = TypeVar("T")
@@ -382,29 +382,88 @@ async def test_handler_cannot_swallow_the_pause_for_a_lossy_write(engine, write)
 
 
 @pytest.mark.parametrize(
-    ("hint", "value"),
-    [(Decimal | str, "12"), (Decimal | str, Decimal(12)), (bytes | str, "abcd"), (date | str, "2027-01-02")],
+    ("hint", "value", "untyped"),
+    [
+        (Decimal | str, "12", Decimal(12)),
+        (Decimal | str, Decimal(12), Decimal(12)),
+        (bytes | str, "abcd", "abcd"),
+        (date | str, "2027-01-02", date(2027, 1, 2)),
+    ],
 )
-async def test_union_reads_the_member_that_was_given(engine, hint, value):
+async def test_union_reads_the_member_that_was_given_if_its_writer_knows_it(engine, hint, value, untyped):
     async def through_all(ctx):
+        await ctx.get("value", hint)
         ctx.set("value", value)
         ctx.send_signal(ctx.id, "value", value)
         ctx.state_list("values", hint).append(value)
-        stored = [await ctx.get("value", hint), *await ctx.state_list("values", hint).read()]
-        return [*stored, await ctx.signal("value", hint), await ctx.step(type=hint)(lambda: value)]
+        typed = [*await ctx.state_list("values", hint).read(), await ctx.step(type=hint)(lambda: value)]
+        return [*typed, await ctx.get("value", hint), await ctx.signal("value", hint)]
 
-    assert await outcome(engine, through_all) == repr([value] * 4)
+    assert await outcome(engine, through_all) == repr([value, value, untyped, untyped])
 
 
-async def test_union_keeps_text_in_calls_and_in_state_that_was_read(engine):
-    async def by_name(ctx):
-        await ctx.get("place", Path | str)
-        ctx.set("place", "home")
-        answer = await ctx.call_by_name("shop", "price", "12", key="k", type=Decimal | str)
-        return answer, await ctx.get("place", Path | str)
-
+async def test_union_keeps_text_in_a_typed_call_and_converts_it_in_a_call_by_name(engine):
     assert await engine.call(price["k"], "12") == "12"
-    assert await outcome(engine, by_name) == repr(("12", "home"))
+    assert await engine.call_by_name("shop", "price", "12", key="k", type=Decimal | str) == Decimal(12)
+
+
+class Verbatim:
+    content_type = "application/json"
+
+    def serialize(self, value: bytes) -> bytes:
+        return value
+
+    def deserialize(self, data: bytes) -> bytes:
+        return data
+
+
+@shop.shared
+async def raw(ctx, body: bytes) -> bytes:
+    return body.hex().encode()
+
+
+@shop.shared(input_serde=Verbatim())
+async def verbatim(ctx, body) -> bytes:
+    return body.hex().encode()
+
+
+@pytest.mark.parametrize(("reader", "handler"), [(bytes, "raw"), (Verbatim(), "verbatim")])
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ("123", b'"123"'),
+        ({7: 1}, b'{"7":1}'),
+        ({7: b"a"}, b'{"7":"YQ=="}' + BASE64_MARK),
+        (AT, b'"2027-03-27T09:00:00+01:00"'),
+        *((each, each) for each in (b"{} \t", b"{}" + NOTE_ENDINGS[0], with_note(b"no JSON", b"\xa1a"))),
+    ],
+)
+async def test_reader_of_bytes_gets_no_note_and_all_of_real_bytes(engine, reader, handler, value, expected):
+    async def through_all(ctx):
+        ctx.set("value", value)
+        ctx.send_signal(ctx.id, "value", value)
+        await ctx.emit(value)
+        called = await ctx.call_by_name("shop", handler, value, key="k", type=bytes)
+        return [await ctx.get("value", reader), await ctx.signal("value", bytes), bytes.fromhex(called.decode())]
+
+    bodies.append(through_all)
+    handle = await engine.send(run["k"], len(bodies) - 1)
+    assert await handle.result() == repr([expected] * 3)
+    assert [each async for each in handle.stream(bytes)] == [expected]
+
+
+@pytest.mark.parametrize("reader", [bytes, Verbatim()])
+async def test_result_and_item_that_are_read_as_bytes_have_no_note(engine, reader):
+    arguments = {"stock": {7: 100}, "at": AT}
+
+    async def reads(ctx):
+        ctx.state_list("bookings", Booking).append(BOOKING)
+        result = await ctx.call_by_name("shop", "echo", arguments, key="k", type=bytes)
+        return [result, *await ctx.state_list("bookings", reader).read()]
+
+    expected = b'{"stock":{"7":100},"at":"2027-03-27T09:00:00+01:00"}'
+    assert await engine.call_by_name("shop", "echo", arguments, key="k", type=bytes) == expected
+    assert await outcome(engine, reads) == repr([expected] * 2)
 
 
 @pytest.mark.parametrize("hint", [bytes, bytes | None, bytes | str])

@@ -21,6 +21,7 @@ from holdfast._handler.steps.process.thread_call import is_result_unneeded
 from holdfast._handler.steps.reports.progress_sender import INCREMENT_BYTES_MAX, ProgressSender
 from holdfast._handler.steps.reports.reporting import notes_of, running_step
 from holdfast._values.changes import LossyValue
+from holdfast._values.notes import for_reader
 from holdfast._values.type_form import TypeForm
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.serde import Serde, as_serde, serde_of_message
@@ -177,7 +178,8 @@ def last_progress(type: Any, default: Any = None, /) -> Any:
     if (content := notes.progress) is None:
         return default
     try:
-        return wire.read_value(as_serde(type), content, "the progress of the step")
+        serde = as_serde(type)
+        return wire.read_value(serde, for_reader(serde, content), "the progress of the step")
     except InvalidValue as error:
         if isinstance(error.__cause__, LossyValue):  # A retry would not help.
             raise wire.lossy("the progress of the step", error.__cause__) from error

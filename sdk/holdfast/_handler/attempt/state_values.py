@@ -11,14 +11,14 @@ from typing import Any
 from holdfast._calls import wire
 from holdfast._handler.attempt.fit import OTHER_CODE
 from holdfast._handler.attempt.invocation import Invocation, outside_replay
-from holdfast._handler.attempt.newer_fields import ForeignValue, must_wait, renamed_field, wait_for_fields
+from holdfast._handler.attempt.newer_fields import ForeignValue, must_wait, wait_for_fields
 from holdfast._handler.attempt.received import TYPED_SERDES, stable
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, READING_RULES
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import fields_of, readable_classes
-from holdfast._values.fields import renamings, unread_members
+from holdfast._values.fields import unread_members
 from holdfast._values.notes import for_reader
 from holdfast._values.unions import choices_of, with_text_marked
 from holdfast.errors import InvalidValue
@@ -84,7 +84,7 @@ def state_decoder(
                 return default
             raise _misfit(journal, invocation, what, error) from error.__cause__
         if has_fields:
-            _check_unread_members(journal, invocation, what, serde, content, value)
+            _warn_of_lost_fields(what, serde, content, value)
         return value
 
     return decode
@@ -101,7 +101,7 @@ def read_item(
     if _may_lose_fields(serde):
         if invocation.newer_fields and journal.rules >= FIT_RULES:
             wait_for_fields(journal, invocation.newer_fields, content, item)
-        _check_unread_members(journal, invocation, what, serde, content, item)
+        _warn_of_lost_fields(what, serde, content, item)
     return item
 
 
@@ -118,19 +118,11 @@ def _may_lose_fields(serde: Serde[Any]) -> bool:
     return serde.__class__ in TYPED_SERDES and _has_fields(serde)
 
 
-def _check_unread_members(
-    journal: Journal, invocation: Invocation, what: str, serde: Serde[Any], content: bytes, value: Any
-) -> None:
+def _warn_of_lost_fields(what: str, serde: Serde[Any], content: bytes, value: Any) -> None:
     """Warn once about each field that the stored ``content`` has, and the ``value`` that was read from it lacks.
 
-    Raises DroppedField for one that was evidently renamed, unless the node knows the field and so decides itself."""
-    if not (unread := unread_members(content, value)):
-        return
-    known = {name for _, name in invocation.retired_fields} | {each.name for each in invocation.newer_fields}
-    for renaming in renamings(content, value, set(unread) - known) if journal.rules >= FIT_RULES else ():
-        if renaming.is_evident:
-            raise must_wait(journal, renamed_field(renaming))
-    for field in unread:
+    That is no reason to wait: a narrower class may read a webhook's payload on purpose."""
+    for field in unread_members(content, value):
         _warn(what, type_name(serde), field)
 
 

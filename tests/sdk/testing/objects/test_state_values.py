@@ -11,7 +11,7 @@ from pydantic import AliasChoices, BaseModel, Field, computed_field
 from holdfast import ObjectContext, VirtualObject
 from holdfast._handler.attempt import state_values
 from holdfast.serde import serde_for
-from holdfast.testing import Engine, HandlerFailed
+from holdfast.testing import Engine
 
 
 @dataclass
@@ -65,23 +65,11 @@ def forget_warnings() -> None:
 
 @pytest.mark.parametrize("kind", [Wallet, Model, Typed, Tagged, Model | None])
 @pytest.mark.parametrize("is_nested", [False, True])
-async def test_a_removed_field_is_named_once_without_its_value(kind: Any, is_nested: bool, caplog) -> None:
-    stored = {"balance": 1, "credit": 54321}
+async def test_a_renamed_field_is_named_once_without_its_value(kind: Any, is_nested: bool, caplog) -> None:
+    stored = {"credit": 54321}
     await (read_back({"eur": [stored]}, dict[str, list[kind]]) if is_nested else read_back(stored, kind))
     assert caplog.text.count("state 'wallet' has the field `credit`") == 1
     assert "54321" not in caplog.text
-
-
-@pytest.mark.parametrize("kind", [Wallet, Model, Tagged, Model | None])
-async def test_a_nested_renamed_field_waits_and_is_named_without_its_value(kind: Any) -> None:
-    stored = {"type": "Tagged", "credit": 54321} if kind is Tagged else {"credit": 54321}
-    with pytest.raises(HandlerFailed, match=r"`credit`.* `balance`") as failed:
-        await read_back({"eur": [stored]}, dict[str, list[kind]])
-    assert "54321" not in str(failed.value)
-
-
-async def test_a_field_that_an_alias_has_given_is_not_taken_for_a_renamed_one() -> None:
-    assert (await read_back({"removed": 1, "credit": 5}, Migrated)).balance == 5
 
 
 @pytest.mark.parametrize(
@@ -112,12 +100,12 @@ async def test_an_invocation_of_earlier_rules_keeps_what_it_could_read(monkeypat
 
 
 @pytest.mark.parametrize("kind", [Wallet, Model, Migrated, dict])
-async def test_a_removed_field_in_a_list_is_named_once(kind: Any, caplog) -> None:
+async def test_a_renamed_field_in_a_list_is_named_once(kind: Any, caplog) -> None:
     wallets = VirtualObject("wallets")
 
     @wallets.handler
     async def run(ctx: ObjectContext) -> None:
-        ctx.state_list("history", dict).extend([{"balance": 1}, *[{"balance": 1, "credit": 2}] * 2])
+        ctx.state_list("history", dict).extend([{"balance": 1}, {"credit": 2}, {"credit": 3}])
         await ctx.state_list("history", kind).read()
 
     async with Engine([wallets]) as engine:

@@ -1,6 +1,5 @@
 """A value comes back from state, steps and messages as it was given, or its write pauses the run."""
 
-from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -508,33 +507,16 @@ async def test_state_with_an_unknown_member_waits_and_is_not_overwritten(engine,
     assert row.last_failure.failure.code == NEWER_FIELD
 
 
-def wallet(**defaults):
-    return make_dataclass("Wallet", [(name, int, field(default=each)) for name, each in defaults.items()])
-
-
-@pytest.mark.parametrize("is_list", [False, True])
-@pytest.mark.parametrize(
-    ("later", "waits"),
-    [
-        (wallet(id=0, balance=0, points=0), True),
-        (wallet(id=0, balance=100, points=0), False),
-        (wallet(id=0, points=0, level=0), False),
-        (wallet(id=0, points=0), False),
-    ],
-)
-async def test_state_waits_for_an_evidently_renamed_field_that_no_node_knows(engine, later, waits, is_list):
-    async def stores(ctx):
-        earlier = wallet(id=0, credit=0, points=0)
-        ctx.set("wallet", earlier(1, 100, 5))
-        ctx.state_list("wallets", earlier).append(earlier(1, 100, 5))
+@pytest.mark.parametrize("stored", [{"sku": "tea", "etag": "x"}, Engraved("tea", "x")])
+async def test_narrower_class_with_an_optional_field_reads_state(engine, stored):
+    view = make_dataclass("View", [("sku", str), ("shipped", bool, field(default=False))])
 
     async def reads(ctx):
-        with suppress(ValueError):
-            return await (ctx.state_list("wallets", later).read() if is_list else ctx.get("wallet", later))
+        ctx.set("line", stored)
+        ctx.state_list("lines", type(stored)).append(stored)
+        return [await ctx.get("line", view), *await ctx.state_list("lines", view).read()]
 
-    await outcome(engine, stores)
-    with pytest.raises(HandlerFailed, match=r"`credit`.* `balance`") if waits else nullcontext():
-        assert "points=5" in await outcome(engine, reads)
+    assert await outcome(engine, reads) == repr([view("tea")] * 2)
 
 
 async def test_report_on_unreadable_state_quotes_nothing_that_a_codec_hides():

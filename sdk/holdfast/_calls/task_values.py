@@ -16,13 +16,15 @@ import msgspec
 import msgspec.inspect
 
 from holdfast._calls.parameters import Parameters, WouldBeMisread
+from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import LossyValue
 from holdfast._values.lazy_text import with_evaluated_text
 from holdfast._values.nested_bytes import BINARY, has_decoded_text
 from holdfast._values.open_types import find_conversion
-from holdfast._values.reading import with_loss
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.serde import JsonSerde, NoneSerde, types_in
+
+logger = SdkLogger()
 
 _BYTES_IN_JSON = Annotated[bytes, msgspec.Meta()]
 """These are written in base64, whereas plain `bytes` stand for a whole body."""
@@ -79,11 +81,12 @@ class CheckedParameters(Parameters):
 class UndeclaredResult(JsonSerde[Any]):
     """The result of a function without a return type hint, which may end in ``return requests.post(...)``.
 
-    If it is no JSON, the job succeeds with null, which a Python reader gets as a placeholder."""
+    If it is no JSON, the job succeeds with None. A placeholder would fail a caller that only passes the result on."""
 
     def __init__(self, path: str) -> None:
         super().__init__(Any)
         self._path = path
+        self._has_warned = False
 
     def serialize(self, value: Any) -> bytes:
         try:
@@ -91,8 +94,10 @@ class UndeclaredResult(JsonSerde[Any]):
         except (InvalidValue, TerminalError) as error:  # The second comes from the placeholder that its step has left.
             if isinstance(error, LossyValue):
                 raise
-            loss = f"task {self._path} has succeeded, but its result is no JSON: {error}"
-            return with_loss(b"null", self, loss)
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning("task %s succeeds with the result None, since its own is no JSON: %s", self._path, error)
+            return b"null"
 
 
 class NoResult(NoneSerde):

@@ -201,7 +201,7 @@ def test_a_decorator_sees_optional_arguments_only_as_keywords(other):
         assert with_session.send(7).result() == [7, "", "of None"]
 
 
-def test_only_a_declared_result_can_fail_finished_work(other):
+def test_only_a_declared_result_can_fail_finished_work(other, caplog):
     @other.task
     def undeclared():
         return export.send(1)
@@ -215,14 +215,12 @@ def test_only_a_declared_result_can_fail_finished_work(other):
         return object()
 
     with SyncEngine([jobs, other]) as engine:
-        unrecorded = undeclared.send().result()
-        with pytest.raises(TerminalError, match="other/undeclared has succeeded, but its result is no JSON"):
-            bool(unrecorded)
-        assert nothing.send().result() is None
+        assert undeclared.send().result() is nothing.send().result() is None
         with pytest.raises(TerminalError):
             declared.send().result()
         engine.settle()
     assert runs == [1]
+    assert "other/undeclared succeeds with the result None" in caplog.text
 
 
 def test_resources_are_no_arguments(other):

@@ -1,5 +1,6 @@
 """A value comes back from state, steps and messages as it was given, or its write pauses the run."""
 
+import asyncio
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -598,12 +599,16 @@ async def test_result_that_nobody_waits_for_is_stored_for_a_reader_with_a_precis
     assert await engine.attach(handle.id, Line) == Line("tea")
 
 
-@pytest.mark.parametrize(("task", "problem"), [(notify, "its result is no JSON"), (name, "expected str, got bytes")])
-async def test_job_succeeds_with_a_result_that_raises_only_if_it_is_used(engine, task, problem):
+async def test_job_succeeds_with_a_result_that_raises_only_if_it_is_used(engine):
     async def waits(ctx):
-        await ctx.call(task)
+        await ctx.call(name)
 
     assert await outcome(engine, waits) == "None"
-    result = await engine.call(task)
-    with pytest.raises(TerminalError, match=problem):
+    result = await engine.call(name)
+    with pytest.raises(TerminalError, match="expected str, got bytes"):
         bool(result)
+
+
+async def test_result_of_an_unannotated_task_that_is_no_json_can_be_passed_on(engine):
+    bodies.append(lambda ctx: asyncio.gather(ctx.call(notify), ctx.call(notify)))
+    assert await engine.call(relay["k"], len(bodies) - 1) == [None, None]

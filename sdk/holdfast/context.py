@@ -872,7 +872,7 @@ class SharedContext(Context):
         `Serde`.
 
         If the stored value does not fit the type, the invocation waits for code that fits. A later ``ctx.set`` of this
-        name pauses the run if this type can't read the new value, or would lose a part of it.
+        name pauses the run if this type would lose a part of the new value, or can't read an object of its own class.
         """
 
     @abstractmethod

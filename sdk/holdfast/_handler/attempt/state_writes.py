@@ -1,7 +1,7 @@
 """Checks a value of state before it is written, against the type with which the attempt has read that state.
 
-A writer declares no type, so that type is the best evidence of how the next call will read the value. Without it, or
-if the handler migrates the state to other classes, the evidence is the value's own classes.
+A writer declares no type, so that type is the best evidence of how the next call will read the value. A value that it
+can't read at all is a migration, unless the value has an object of one of that type's classes that this class refuses.
 """
 
 from __future__ import annotations
@@ -19,12 +19,9 @@ from holdfast._values.changes import SCALARS, LossyValue, field_names, type_part
 from holdfast._values.json import format_type
 from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.open_types import Kept, check_kept
-from holdfast._values.parts import BUILTINS, is_plain_json
 from holdfast._values.subclasses import check_classes, check_stored_subclasses, outermost
 from holdfast._values.unions import choices_of
 from holdfast.serde import Serde, serde_if_any, serde_of, write_part
-
-_WAY_OUT = "To change the type of this state, clear it first"
 
 
 def write_state(journal: Journal, state: State, name: str, value: Any, serde: Serde[Any] | None) -> bytes:
@@ -51,7 +48,6 @@ def _checked(journal: Journal, state: State, name: str, value: Any, content: byt
     if content == b"null":
         return content if value is None or value.__class__ is not bytes else NULL_BYTES
     if name not in state.read_types:
-        _check_own_classes(value)
         return content
     hint = state.read_types[name]
     reader: Any = state_reader(hint, journal.rules)
@@ -62,10 +58,8 @@ def _checked(journal: Journal, state: State, name: str, value: Any, content: byt
         return content
     try:
         read = reader.deserialize(content)
-    except Exception as error:  # A validator may raise anything.
-        if not _has_other_class(hint, value):
-            raise LossyValue(f"it was read as {format_type(hint)}, which can't read it: {error}. {_WAY_OUT}") from error
-        _check_own_classes(value)
+    except Exception:  # noqa: BLE001 - a validator may raise anything
+        _check_named_classes(hint, value)
         return content
     check_classes(reader, value, read)
     if reader.kept:
@@ -75,19 +69,11 @@ def _checked(journal: Journal, state: State, name: str, value: Any, content: byt
     return content
 
 
-def _has_other_class(hint: Any, value: Any) -> bool:
-    """Return whether a value has an object of a class that the type does not name, as in a migration."""
+def _check_named_classes(hint: Any, value: Any) -> None:
+    """Raise LossyValue if a class of the type can't read its own object in the value, as when a field is mistyped."""
     named = [part for part in type_parts(hint, set()) if isinstance(part, type) and field_names(part)]
-    kinds = {part.__class__ for part in outermost(value)}
-    return any(field_names(kind) and not any(each in kind.__mro__ for each in named) for kind in kinds)
-
-
-def _check_own_classes(value: Any) -> None:
-    """Raise LossyValue if the class of an object in the value can't read it, as when a field has a wrong type."""
-    if is_plain_json(value, BUILTINS):
-        return
     for part in outermost(value):
-        if field_names(part.__class__) and (reader := serde_if_any(part.__class__)) is not None:
+        if part.__class__ in named and (reader := serde_if_any(part.__class__)) is not None:
             data = write_part(part)
             try:
                 reader.deserialize(data)

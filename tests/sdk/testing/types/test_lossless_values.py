@@ -283,13 +283,8 @@ async def test_step_that_declares_any_gets_plain_json(engine):
         (None, Quote("12")),
         (list[Decimal | str], ["12"]),
         (Size | str, Size.SMALL),
-        (int, 1.5),
-        (str, 7),
-        (dict[str, int], {"tea": None}),
         (Charge, Charge(1.5)),
-        (list[Charge], [{"euros": 1}]),
-        (Charge, Line(7)),
-        (None, [Charge(1.5)]),
+        (list[Charge], [Charge(1.5)]),
     ],
 )
 async def test_state_that_would_lose_a_part_pauses_the_run_before_the_write(engine, read_as, value):
@@ -476,17 +471,31 @@ async def test_bytes_in_state_come_back(engine, hint, value):
     assert await outcome(engine, through) == repr(value)
 
 
-async def test_state_may_change_its_type_on_purpose(engine):
+@pytest.mark.parametrize(
+    ("old", "value", "new"),
+    [
+        (list[Line], [Charge(5)], list[Charge]),
+        (list[Line], {"tea": Line("tea")}, dict[str, Line]),
+        (list[str], {"tea": 1}, dict[str, int]),
+        (int, 1.5, float),
+        (int, "many", str),
+    ],
+)
+async def test_state_may_change_its_type_on_purpose(engine, old, value, new):
     async def migrates(ctx):
-        await ctx.get("lines", list[Line])
-        ctx.set("lines", [Charge(5)])
-        await ctx.get("count", int)
-        ctx.set("count", None)
-        ctx.clear("count")
-        ctx.set("count", "many")
-        return await ctx.get("lines", list[Charge]), await ctx.get("count", str)
+        await ctx.get("value", old)
+        ctx.set("value", value)
+        return await ctx.get("value", new)
 
-    assert await outcome(engine, migrates) == repr(([Charge(5)], "many"))
+    assert await outcome(engine, migrates) == repr(value)
+
+
+async def test_mistyped_field_is_stored_if_its_class_has_not_read_the_state(engine):
+    async def stores(ctx):
+        ctx.set("line", Line(None))
+        return await ctx.get("line", dict)
+
+    assert await outcome(engine, stores) == "{'sku': None}"
 
 
 @pytest.mark.parametrize("read", [lambda ctx: ctx.get("size", Size), lambda ctx: ctx.state_list("sizes", Size).read()])

@@ -1,21 +1,24 @@
 """Decides which tasks of a cancelled ``async def`` handler may begin work; see `cleanup_only`.
 
 Besides cleanup itself, those are the tasks that it creates, and shielded ones. A task that the cancellation has not
-reached is left to its creator, whose cleanup may need it. It goes on only while that cleanup waits for other tasks.
+reached is left to its creator, whose cleanup may need it. It is held back while that cleanup waits for work of
+its own, and goes on when the cleanup waits for other tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 from weakref import WeakValueDictionary
 
+from holdfast._handler.diagnostics.location import await_location, caller
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.cleanup_code import is_handling, is_leaving, running_frames, waiting_frames
 from holdfast._handler.runners.cleanup_only import CleanupOnly
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.runner import DurableFuture
+from holdfast._handler.runners.shields import awaits_step_or_call
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast_proto.system.asyncio_internals import awaited_future, gathered_futures
@@ -38,6 +41,32 @@ class CancelledTasks:
         self._tasks = WeakValueDictionary(loop.live_tasks())
         journal.cancellation.set_guard(self._check_work, self._rule.enter_handler)
         loop.on_task = self._note_task
+        self._held: dict[DurableTask[Any], asyncio.Future[None]] = {}
+        for serial, task in loop.live_tasks().items():
+            if serial:
+                task.hold_back(self._gate_of)
+
+    def _gate_of(self, task: DurableTask[Any]) -> asyncio.Future[None] | None:
+        if not self._must_wait(task):
+            return None
+        if not awaits_step_or_call(cast("DurableTask[Any]", self._keeper_of(task))):  # It may be polling.
+            self._rule.note_stopped_task(await_location(task.get_coro()))
+        gate = self._held[task] = asyncio.Future(loop=self._loop)
+        return gate
+
+    def _must_wait(self, task: DurableTask[Any]) -> bool:
+        if _is_reached(task) or task.follows_cancellation or not self._is_stopped(task):
+            return False
+        keeper = self._keeper_of(task)
+        return keeper is not None and _is_leaving(keeper) and not _is_leaving(task)
+
+    def release_held(self) -> bool:
+        """Wake the tasks that need wait no longer, and return whether there were any."""
+        due = [task for task, gate in self._held.items() if gate.done() or not self._must_wait(task)]
+        for task in due:
+            if not (gate := self._held.pop(task)).done():
+                gate.set_result(None)
+        return bool(due)
 
     def _serial_unless_late(self) -> int | None:
         task = asyncio.current_task(self._loop)
@@ -65,7 +94,7 @@ class CancelledTasks:
         if task.serial and not any(is_handling([*frames]) for frames in creators):  # They may never see the error.
             self._journal.cancellation.note_refused_work()
         elif task.serial:
-            self._rule.note_stopped_task()
+            self._rule.note_stopped_task(caller())
         task.note_cancellation()
         raise self._cancellation.error()
 
@@ -76,10 +105,13 @@ class CancelledTasks:
             return False
         if _is_reached(task) or task.follows_cancellation:
             return _is_reached(task)
-        creator = next((each for each in self._creators(task) if _is_reached(each) or each.follows_cancellation), None)
-        if creator is None or _is_passing_on(creator):
+        keeper = self._keeper_of(task)
+        if keeper is None or _is_passing_on(keeper):
             return False
-        return not is_leaving([*waiting_frames(creator.get_coro())]) or self._awaits_own_work(creator)
+        return not _is_leaving(keeper) or self._awaits_own_work(keeper)
+
+    def _keeper_of(self, task: DurableTask[Any]) -> DurableTask[Any] | None:
+        return next((each for each in self._creators(task) if _is_reached(each) or each.follows_cancellation), None)
 
     def _awaits_own_work(self, task: DurableTask[Any]) -> bool:
         """Return whether it waits for an operation of the context, or for a task of its cleanup that does."""
@@ -99,6 +131,10 @@ class CancelledTasks:
             if (creator := next((each for each in creators if each is not None and not each.done()), None)) is None:
                 return
             yield (task := creator)
+
+
+def _is_leaving(task: DurableTask[Any]) -> bool:
+    return is_leaving([*waiting_frames(task.get_coro())])
 
 
 def _is_reached(task: DurableTask[Any]) -> bool:

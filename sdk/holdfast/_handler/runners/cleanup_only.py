@@ -152,9 +152,9 @@ class CleanupOnly:
         if trace.tb_frame.f_code is code and trace.tb_frame.f_lineno in catching_lines(code) - raising_lines(code):
             self._warn(_INTERRUPTED, caller())
 
-    def note_stopped_task(self) -> None:
-        """Report the first refusal of a background task, since cleanup that awaits the task later ends there."""
-        self._warn(_TASK_STOPPED, caller())
+    def note_stopped_task(self, place: str) -> None:
+        """Report the first background task that is stopped, since the cleanup may be waiting for its work."""
+        self._warn(_TASK_STOPPED, place)
 
     def _warn(self, message: str, place: str) -> None:
         invocation = self._invocation

@@ -18,7 +18,7 @@ from typing import Any
 from holdfast._handler.runners.cleanup_code import cleanup_under_way, has_cleanup_ahead, is_leaving, waiting_frames
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCalls
-from holdfast._handler.runners.shields import LiveTasks, awaits_step_or_call
+from holdfast._handler.runners.shields import LiveTasks, awaits_step_or_call, keep_awaited
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast._sdk_logger import SdkLogger
 
@@ -91,6 +91,17 @@ def has_unawaited_step(loop: InvocationLoop) -> bool:
     """Return whether a step was issued after the handler's last wait. `unawaited_steps` reports that mistake."""
     steps = (future for future in _open_steps(loop) if not (future.done() or future.is_cleanup or future.is_wait))
     return any((future.task or future.number) > loop.waited_at for future in steps)
+
+
+def keep_new_cleanup(loop: InvocationLoop) -> list[Any]:
+    """Return the steps that cleanup has issued since the last wait, which begin only if the handler waits for them.
+
+    The handler may have failed beside them, as when another part of their ``gather`` was cancelled."""
+    steps = [it for it in _open_steps(loop) if it.is_cleanup and not (it.done() or it.is_wait)]
+    steps = [future for future in steps if future.number > loop.waited_at]
+    for future in steps:
+        future.add_done_callback(keep_awaited)
+    return steps
 
 
 def _is_cleaning_up(task: DurableTask[Any]) -> bool:

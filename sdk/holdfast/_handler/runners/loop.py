@@ -302,9 +302,9 @@ class InvocationLoop(CustomLoop):
             self.call_soon(run_timer, handle)
         elif delay_ms > SLEEP_MS_MAX:
             if sleeping_future(handle) is not None:  # Unlike a timeout, it may be all that the handler waits for.
-                self._clock.sleep_until(NEVER_MS, Timer(handle, self, self._clock, 0))
+                self._clock.sleep_until(NEVER_MS, Timer(handle, self, self._clock))
         else:
-            timer = Timer(handle, self, self._clock, ceil(delay_ms))
+            timer = Timer(handle, self, self._clock)
             timer.due_ms = self._clock.sleep(ceil(delay_ms), timer)
         return handle
 

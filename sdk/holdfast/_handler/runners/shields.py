@@ -75,8 +75,8 @@ class ShieldedWork:
         self._futures = {key: future for key, future in self._futures.items() if not future.done()}
         unfinished = [future for future in self._futures.values() if _is_step_or_call(future)]
         for future in unfinished:
-            future.remove_done_callback(_keep_awaited)  # That of the previous call.
-            future.add_done_callback(_keep_awaited)
+            future.remove_done_callback(keep_awaited)  # That of the previous call.
+            future.add_done_callback(keep_awaited)
         return bool(unfinished)
 
 
@@ -109,5 +109,5 @@ def _is_step_or_call(future: asyncio.Future[Any]) -> bool:
     return isinstance(future, DurableFuture) and (getattr(future, "is_step", False) or future.on_cancel is not None)
 
 
-def _keep_awaited(future: asyncio.Future[Any]) -> None:
+def keep_awaited(future: asyncio.Future[Any]) -> None:
     """Do nothing. A future with a callback counts as awaited, so its result wakes a suspended invocation."""

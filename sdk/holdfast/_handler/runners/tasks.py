@@ -21,6 +21,7 @@ from functools import partial
 from hashlib import blake2b
 from types import TracebackType
 from typing import Any, TypeVar, cast
+from weakref import ref
 
 import msgspec
 
@@ -171,6 +172,9 @@ class DurableTask(asyncio.Task[T]):
     """Whether cleanup has created it after that cancellation."""
     ignores_shield = False
     """Whether a shield directly around it protects nothing; see `holdfast.adapters.ignore_shield`."""
+    is_sheltered = False
+    """Whether a plain cancellation is put off until `leave_shelter`; see `timers`."""
+    _has_put_off_cancel = False
     _requests = 0  # How many of asyncio's count of cancellations are the invocation's.
     _requests_before_timeout = 0  # Set only in `leave_timeout`.
     _is_leaving_group = False
@@ -218,6 +222,9 @@ class DurableTask(asyncio.Task[T]):
             if request is not None:
                 self._anyio_reason = msg
                 loop.anyio.stop_spinning()
+        elif self.is_sheltered and request is None:
+            self._has_put_off_cancel = True
+            return True
         is_first = request is not self.request
         if request is not None and request.puts_off is not None and request.puts_off(self, is_first=is_first):
             self.request = request
@@ -229,6 +236,25 @@ class DurableTask(asyncio.Task[T]):
             on_missed = partial(self._miss, request, awaited_future(self))
             cast("TaskCoroutine", super().get_coro()).replace_next_cancel(request, loop, on_missed)
         return super().cancel(msg)
+
+    def leave_shelter(self) -> bool:
+        """Return whether a cancellation was put off."""
+        is_due, self.is_sheltered, self._has_put_off_cancel = self._has_put_off_cancel, False, False
+        if is_due:
+            self.cancel()
+        return is_due
+
+    def hold_back(self, gate_of: Callable[[DurableTask[Any]], asyncio.Future[None] | None]) -> None:
+        """Before each of its further steps, wait for the future that ``gate_of`` returns, if any. An error is not held
+        back, and the invocation's cancellation ends this."""
+        steps = cast("TaskCoroutine", super().get_coro())
+        resume, task = steps.send, ref(self)
+
+        def send(value: Any) -> Any:
+            gate = gate_of(cast("DurableTask[Any]", task()))
+            return resume(value) if gate is None else next(gate.__await__())
+
+        steps.send = send
 
     def _miss(self, request: CancelRequest, awaited: object) -> None:
         self.has_missed = True
@@ -244,6 +270,9 @@ class DurableTask(asyncio.Task[T]):
         return count - self._requests if self._is_leaving_group else count
 
     def uncancel(self) -> int:
+        if self._has_put_off_cancel:  # The task has left the block of that timeout.
+            self._has_put_off_cancel = False
+            return super().cancelling()
         count = super().uncancel()
         self._requests = min(self._requests, count)
         return count - min(self._requests, self._requests_before_timeout)

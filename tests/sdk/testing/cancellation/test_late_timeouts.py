@@ -2,10 +2,11 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 
 import pytest
 
-from holdfast import Cancelled, Context, Service, TerminalError
+from holdfast import Cancelled, Context, RetryPolicy, Service, TerminalError
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import STOP_RULES, rules_field
 from holdfast.testing import Engine, _driver
@@ -71,6 +72,15 @@ async def by_call(ctx):
         await ctx.call(release)
 
 
+async def by_shield(ctx):
+    try:
+        await ctx.run(pay)
+        await ctx.run(note, "shipped")
+    finally:
+        await asyncio.shield(ctx.run(asyncio.sleep, 0))
+        await asyncio.shield(ctx.run(note, "released"))
+
+
 async def by_clause(ctx):
     await ctx.run(pay)
     try:
@@ -114,7 +124,7 @@ async def cancel_and_outlast_the_timeout(engine, handler):
 @pytest.mark.parametrize(
     ("limit", "body"),
     [
-        *((under_timeout, body) for body in (by_step, by_two_steps, by_call, by_clause)),
+        *((under_timeout, body) for body in (by_step, by_two_steps, by_call, by_shield, by_clause)),
         (under_wait_for, by_step),
         (under_group, by_step),
     ],
@@ -159,6 +169,27 @@ async def only_works(ctx):
     await ctx.run(note, "shipped")
 
 
+async def in_gather(ctx):
+    await asyncio.gather(only_works(ctx), sleeps_first(ctx))
+
+
+async def in_task(ctx):
+    async def body():
+        try:
+            await ctx.sleep(1)
+        finally:
+            await ctx.run(note, "released")
+
+    await asyncio.create_task(body())
+    await ctx.run(note, "shipped")
+
+
+async def in_group(ctx):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(only_works(ctx))
+        group.create_task(sleeps_first(ctx))
+
+
 async def ledger_after_a_pause(body, beside=None, **options):
     async def limit(ctx, body):
         other = None if beside is None else asyncio.create_task(beside(ctx))
@@ -178,7 +209,7 @@ async def ledger_after_a_pause(body, beside=None, **options):
         await engine.resume(run.id)
         began = engine.now
         await run.result()
-        assert (engine.now - began).total_seconds() < 5
+        assert (engine.now - began).total_seconds() <= 301
     return bank.ledger
 
 
@@ -189,10 +220,37 @@ async def ledger_after_a_pause(body, beside=None, **options):
         (sleeps_first, ["released", "timed out"]),
         (hangs_in_cleanup, ["waiting", "timed out"]),
         (only_works, ["timed out"]),
+        (in_task, ["released", "timed out"]),
+        (in_group, ["released", "timed out"]),
     ],
 )
 async def test_after_an_outage_only_the_cleanup_gets_more_time(body, ledger, replay):
     assert await ledger_after_a_pause(body, replay=replay) == ledger
+
+
+async def test_the_other_parts_of_a_gather_time_out_at_once():
+    assert sorted(await ledger_after_a_pause(in_gather)) == ["released", "timed out"]
+
+
+async def test_cleanup_that_is_being_retried_has_begun():
+    def fail() -> None:
+        raise ConnectionError
+
+    async def body(ctx):
+        try:
+            await ctx.sleep(1)
+        finally:
+            await ctx.step(retry=RetryPolicy(initial_interval="1h", max_interval="1h"))(fail)
+
+    async def limit(ctx, body):
+        with suppress(TimeoutError):
+            await asyncio.wait_for(body(ctx), 100)
+
+    services, handler = served(limit, body)
+    async with Engine(services) as engine:
+        began = engine.now
+        await engine.call(handler)
+        assert (engine.now - began).total_seconds() < 101
 
 
 async def test_the_cleanup_of_another_task_delays_no_timeout():

@@ -1,0 +1,72 @@
+"""The cleanup of a cancelled handler may need its background tasks, which begin nothing unless it waits for them."""
+
+import asyncio
+
+import pytest
+
+from holdfast import Context, Service, TerminalError
+from holdfast.testing import Engine
+
+ledger = []
+
+
+async def note(what: str) -> None:
+    await asyncio.sleep(0)
+    ledger.append(what)
+
+
+async def flush_when(ctx, is_closing):
+    await is_closing.wait()
+    await ctx.run(note, "flushed")
+
+
+async def awaits_it_later(ctx, task):
+    await ctx.run(note, "released")
+    await task
+
+
+async def gathers_it(ctx, task):
+    await asyncio.gather(ctx.run(note, "released"), task)
+
+
+async def ignores_it(ctx, task):
+    await ctx.run(note, "released")
+
+
+async def gathers_it_cancelled(ctx, task):
+    task.cancel()
+    await asyncio.gather(ctx.run(note, "released"), task)
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize(
+    ("cleanup", "expected"),
+    [
+        (awaits_it_later, ["released", "flushed", "unlocked"]),
+        (gathers_it, ["released", "flushed", "unlocked"]),
+        (ignores_it, ["released", "unlocked"]),
+        (gathers_it_cancelled, ["released"]),
+    ],
+)
+async def test_a_background_task_is_held_back_during_the_cleanups_own_steps(cleanup, expected, replay):
+    service = Service("orders")
+
+    @service.handler
+    async def code(ctx: Context) -> None:
+        is_closing = asyncio.Event()
+        task = asyncio.create_task(flush_when(ctx, is_closing))
+        try:
+            await ctx.sleep("1d")
+        finally:
+            is_closing.set()
+            await cleanup(ctx, task)
+            await ctx.run(note, "unlocked")
+
+    ledger.clear()
+    async with Engine([service], replay=replay) as engine:
+        run = await engine.send(code)
+        await engine.settle()
+        await run.cancel()
+        with pytest.raises(TerminalError, match="cancelled"):
+            await run.result()
+    assert ledger == expected

@@ -235,6 +235,28 @@ async def test_a_crash_and_a_cancellation_lead_into_no_fallback_for_an_at_most_o
     assert "fallback" not in hotel.ledger
 
 
+async def test_the_outcome_is_unknown_also_if_the_node_has_recorded_the_failure_of_another_step():
+    async def fail() -> None:
+        await note("tried")
+        raise ConnectionError
+
+    async def code(ctx: Context) -> None:
+        retried = ctx.step(retry=RetryPolicy(initial_interval="1h", max_interval="1h"))(fail)
+        await ctx.step(at_most_once=True)(book)
+        await retried
+
+    services, handler = served(code)
+    async with Engine(services) as engine:
+        run = await engine.send(handler)
+        await until(lambda: hotel.is_asked.is_set() and hotel.ledger)
+        await pass_time(engine, 1)
+        await run.cancel()
+        await engine.crash()
+        with pytest.raises(TerminalError) as failed:
+            await run.result()
+    assert failed.value.metadata == {"outcome": "unknown"}
+
+
 async def test_an_at_most_once_step_that_waits_for_its_permit_is_simply_cancelled():
     one = Limit(1, "hotel")
 

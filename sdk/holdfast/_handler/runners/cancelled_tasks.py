@@ -1,15 +1,16 @@
 """Decides which tasks of a cancelled ``async def`` handler may begin work; see `cleanup_only`.
 
 Besides cleanup itself, those are the tasks that it creates, and shielded ones. A task that the cancellation has not
-reached is left to its creator, whose cleanup may need it. It is held back while that cleanup waits for work of
-its own, and goes on when the cleanup waits for other tasks.
+reached is left to its creator, whose cleanup may need it. It is held back during that cleanup's own steps and
+calls, and goes on when the cleanup waits for other tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any, cast
+from functools import partial
+from typing import Any
 from weakref import WeakValueDictionary
 
 from holdfast._handler.diagnostics.location import await_location, caller
@@ -49,16 +50,20 @@ class CancelledTasks:
     def _gate_of(self, task: DurableTask[Any]) -> asyncio.Future[None] | None:
         if not self._must_wait(task):
             return None
-        if not awaits_step_or_call(cast("DurableTask[Any]", self._keeper_of(task))):  # It may be polling.
-            self._rule.note_stopped_task(await_location(task.get_coro()))
         gate = self._held[task] = asyncio.Future(loop=self._loop)
+        gate.add_done_callback(partial(self._report_if_cancelled, await_location(task.get_coro())))
         return gate
 
+    def _report_if_cancelled(self, place: str, gate: asyncio.Future[None]) -> None:
+        if gate.cancelled():
+            self._rule.note_stopped_task(place)
+
     def _must_wait(self, task: DurableTask[Any]) -> bool:
+        """Cleanup that sleeps may be polling the task, which is therefore refused instead."""
         if _is_reached(task) or task.follows_cancellation or not self._is_stopped(task):
             return False
         keeper = self._keeper_of(task)
-        return keeper is not None and _is_leaving(keeper) and not _is_leaving(task)
+        return keeper is not None and _is_leaving(keeper) and awaits_step_or_call(keeper) and not _is_leaving(task)
 
     def release_held(self) -> bool:
         """Wake the tasks that need wait no longer, and return whether there were any."""

@@ -83,7 +83,7 @@ class LeftTasks:
 
 def has_cleanup(loop: InvocationLoop) -> bool:
     """Return whether a live task is cleaning up, or would do so if it were cancelled."""
-    generators = set() if loop.cleanups is None else loop.cleanups.tasks_with_generators()
+    generators = set[Any]() if loop.cleanups is None else loop.cleanups.tasks_with_generators()
     return any(task in generators or has_cleanup_ahead(task.get_coro()) for task in loop.live_tasks().values())
 
 

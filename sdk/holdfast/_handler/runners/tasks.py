@@ -174,7 +174,7 @@ class DurableTask(asyncio.Task[T]):
     """Whether a shield directly around it protects nothing; see `holdfast.adapters.ignore_shield`."""
     is_sheltered = False
     """Whether a plain cancellation is put off until `leave_shelter`; see `timers`."""
-    _has_put_off_cancel = False
+    _cancels_put_off = 0  # They count like asyncio's own, so that each timeout withdraws only its own.
     _requests = 0  # How many of asyncio's count of cancellations are the invocation's.
     _requests_before_timeout = 0  # Set only in `leave_timeout`.
     _is_leaving_group = False
@@ -223,7 +223,7 @@ class DurableTask(asyncio.Task[T]):
                 self._anyio_reason = msg
                 loop.anyio.stop_spinning()
         elif self.is_sheltered and request is None:
-            self._has_put_off_cancel = True
+            self._cancels_put_off += 1
             return True
         is_first = request is not self.request
         if request is not None and request.puts_off is not None and request.puts_off(self, is_first=is_first):
@@ -239,10 +239,10 @@ class DurableTask(asyncio.Task[T]):
 
     def leave_shelter(self) -> bool:
         """Return whether a cancellation was put off."""
-        is_due, self.is_sheltered, self._has_put_off_cancel = self._has_put_off_cancel, False, False
-        if is_due:
+        count, self._cancels_put_off, self.is_sheltered = self._cancels_put_off, 0, False
+        for _ in range(count):
             self.cancel()
-        return is_due
+        return count > 0
 
     def hold_back(self, gate_of: Callable[[DurableTask[Any]], asyncio.Future[None] | None]) -> None:
         """Before each of its further steps, wait for the future that ``gate_of`` returns, if any. An error is not held
@@ -266,14 +266,15 @@ class DurableTask(asyncio.Task[T]):
 
     def cancelling(self) -> int:
         """From Python 3.13 on, a task group that raises errors cancels its task again if this is above zero."""
-        count = super().cancelling()
+        count = super().cancelling() + self._cancels_put_off
         return count - self._requests if self._is_leaving_group else count
 
     def uncancel(self) -> int:
-        if self._has_put_off_cancel:  # The task has left the block of that timeout.
-            self._has_put_off_cancel = False
-            return super().cancelling()
-        count = super().uncancel()
+        if self._cancels_put_off:  # The task has left the block of such a timeout.
+            self._cancels_put_off -= 1
+        else:
+            super().uncancel()
+        count = super().cancelling() + self._cancels_put_off
         self._requests = min(self._requests, count)
         return count - min(self._requests, self._requests_before_timeout)
 

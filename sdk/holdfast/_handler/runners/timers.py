@@ -116,8 +116,8 @@ class Timer:
                 pending += gathered_futures(future)
             elif not (future.serial in seen or future.done()):
                 seen.add(future.serial)
-                yield future
-                pending.append(awaited := awaited_future(future))
+                yield (task := cast("DurableTask[Any]", future))
+                pending.append(awaited := awaited_future(task))
                 if type(awaited) is asyncio.Future:
                     children = self._later_tasks() if children is None else children
                     pending += children[future.serial]
@@ -178,7 +178,8 @@ def _cleanup_of(task: DurableTask[Any], loop: TimerLoop) -> list[Any]:
             continue
         seen.add(id(future))
         if isinstance(future, DurableTask):
-            pending.append(awaited_future(future) if future.is_cleanup or future.follows_cancellation else None)
+            inner = cast("DurableTask[Any]", future)
+            pending.append(awaited_future(inner) if inner.is_cleanup or inner.follows_cancellation else None)
         elif _is_step(future) or hasattr(future, "invocation_id_future"):
             if (future.is_cleanup or is_cancelled) and not future.is_stopping:
                 found.append(future)

@@ -48,7 +48,7 @@ async def gathers_it_cancelled(ctx, task):
         (gathers_it_cancelled, ["released"]),
     ],
 )
-async def test_a_background_task_is_held_back_during_the_cleanups_own_steps(cleanup, expected, replay):
+async def test_a_background_task_is_held_back_during_the_cleanups_own_steps(cleanup, expected, replay, caplog):
     service = Service("orders")
 
     @service.handler
@@ -70,3 +70,4 @@ async def test_a_background_task_is_held_back_during_the_cleanups_own_steps(clea
         with pytest.raises(TerminalError, match="cancelled"):
             await run.result()
     assert ledger == expected
+    assert ("a background task is stopped" in caplog.text) == (cleanup is ignores_it)

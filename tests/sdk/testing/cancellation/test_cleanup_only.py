@@ -403,7 +403,7 @@ async def test_the_cleanup_of_an_adapter_runs_after_a_cancelled_handler(play):
     assert await play(code) == ["mail", CANCELLED]
 
 
-async def test_a_task_that_is_held_back_during_the_cleanup_leaves_the_result_alone(play, caplog):
+async def test_a_task_that_is_refused_during_the_cleanup_leaves_the_result_alone(play, caplog):
     async def beat(ctx):
         await ctx.sleep(10)
         await ctx.run(note, "beat")
@@ -414,9 +414,9 @@ async def test_a_task_that_is_held_back_during_the_cleanup_leaves_the_result_alo
             await ctx.sleep(100)
         except Cancelled:
             await ctx.sleep(100)
-        return f"{task.done()}"
+        return f"{task.cancelled()}"
 
-    assert await play(code) == ["returned False"]
+    assert await play(code) == ["returned True"]
     assert "put the task under asyncio.shield" in caplog.text
 
 

@@ -137,6 +137,25 @@ async def test_cleanup_runs_although_the_timeout_has_passed_in_a_cancellations_w
     assert bank.ledger == ["paid", "released"]
 
 
+async def test_two_timeouts_that_have_passed_do_not_hide_the_cancellation():
+    async def limit(ctx, body):
+        try:
+            async with asyncio.timeout(4):
+                try:
+                    await under_timeout(ctx, body)
+                finally:
+                    await ctx.run(note, "logged")
+        except TimeoutError:
+            await ctx.run(note, "fell back")
+
+    services, handler = served(limit, by_step)
+    async with Engine(services) as engine:
+        run = await cancel_and_outlast_the_timeout(engine, handler)
+        with pytest.raises(TerminalError, match="cancelled"):
+            await run.result()
+    assert bank.ledger == ["paid", "released", "logged"]
+
+
 async def test_a_journal_of_earlier_rules_keeps_its_timeout(monkeypatch):
     monkeypatch.setattr(journal, "CURRENT_RULES", STOP_RULES - 1)
     monkeypatch.setattr(journal, "RULES_FIELD", rules_field(STOP_RULES - 1))
@@ -184,6 +203,16 @@ async def in_task(ctx):
     await ctx.run(note, "shipped")
 
 
+async def under_a_second_timeout(ctx):
+    async with asyncio.timeout(2):
+        try:
+            await ctx.sleep(1)
+        finally:
+            await ctx.run(note, "released")
+    await ctx.sleep(100)
+    await ctx.run(note, "shipped")
+
+
 async def in_group(ctx):
     async with asyncio.TaskGroup() as group:
         group.create_task(only_works(ctx))
@@ -221,6 +250,7 @@ async def ledger_after_a_pause(body, beside=None, **options):
         (hangs_in_cleanup, ["waiting", "timed out"]),
         (only_works, ["timed out"]),
         (in_task, ["released", "timed out"]),
+        (under_a_second_timeout, ["released", "timed out"]),
         (in_group, ["released", "timed out"]),
     ],
 )

@@ -380,6 +380,9 @@ JOURNAL: Table[Frame] = Table("journal", Frame, Division.GROUP_SORTABLE, Erasure
 COMPLETED_COMMANDS: Table[int] = Table(
     "completed_commands", int, Division.GROUP_SORTABLE, Erasure.WITH_INVOCATION, is_chunked=True
 )
+REOPENED = 0
+"""In COMPLETED_COMMANDS, for an awakeable whose answers were all set aside. No notification has this index, and a
+single row of that table can't be deleted."""
 EVENTS: Table[Event] = Table("events", Event, Division.GROUP_SORTABLE, Erasure.WITH_INVOCATION)
 OUTPUT: Table[bytes] = Table("output", bytes, Division.GROUP_SORTABLE, Erasure.WITH_INVOCATION, is_chunked=True)
 STATE: Table[bytes | Expiring] = Table("state", bytes | Expiring, Division.GROUP_OBJECT, Erasure.WITH_KEY)

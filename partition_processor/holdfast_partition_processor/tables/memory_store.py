@@ -73,6 +73,7 @@ class MemoryStorage:
         self.append_frame(group, index, frame.raw, appended_ms)
 
     def delete(self, table: Table[Any], group: bytes, sub: bytes) -> None:
+        assert not table.is_chunked, "its groups are deleted as a whole"
         groups = self._tables[table.name]
         found = groups.get(group)
         if found is not None:

@@ -35,7 +35,7 @@ def open_questions(storage: t.TableReader, row: Invocation, indexes: Iterable[in
     wanted = {
         encode_awakeable_id(row.id, index): index
         for index in indexes
-        if str(index) in listed and storage.get(t.COMPLETED_COMMANDS, t.sortable_id(row.id), signal_key(index)) is None
+        if str(index) in listed and not storage.get(t.COMPLETED_COMMANDS, t.sortable_id(row.id), signal_key(index))
     }
     found, items = {}, _latest_items(storage, row)
     while wanted and (item := next(items, None)) is not None:

@@ -35,6 +35,6 @@ def refusal_of_value(
     if (problem := certain_misfit(row, reported, key, signal.value, catalog, now_ms)) is None:
         return None
     earlier = sent_key(command.sent_id) if is_named else key
-    if processor.storage.get(t.COMPLETED_COMMANDS, t.sortable_id(row.id), earlier) is not None:
+    if processor.storage.get(t.COMPLETED_COMMANDS, t.sortable_id(row.id), earlier):
         return None  # It repeats a signal that an earlier wait has taken, or the awakeable has its answer.
     return f"signal {signal.signal_name!r} {problem}" if is_named else f"the answer {problem}"

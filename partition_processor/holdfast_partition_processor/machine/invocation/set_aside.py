@@ -99,7 +99,7 @@ def _reopen(
 ) -> None:
     """Let the following answer count, which is then no longer unconsumed; or else the next one that arrives."""
     if following is None:
-        context.storage.delete(t.COMPLETED_COMMANDS, update.sub, key)
+        context.storage.put(t.COMPLETED_COMMANDS, update.sub, key, t.REOPENED)
         return
     index, answer = following
     context.storage.put(t.COMPLETED_COMMANDS, update.sub, key, index)
@@ -113,7 +113,7 @@ def keep_later_answer(context: ApplyContext, update: InvocationUpdate, answer: p
         return False
     keys = signal_key(answer.signal_id), later_answer_key(answer.signal_id)
     first, latest = (context.storage.get(t.COMPLETED_COMMANDS, update.sub, key) for key in keys)
-    if first is None or (counting := _notification_at(context, update, first)).HasField("failure"):
+    if not first or (counting := _notification_at(context, update, first)).HasField("failure"):
         return False
     if answer == counting or (latest is not None and answer == _notification_at(context, update, latest)):
         return False

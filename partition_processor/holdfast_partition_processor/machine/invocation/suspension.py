@@ -121,7 +121,7 @@ def remaining(context: ApplyContext, update: InvocationUpdate, waiting: Waiting)
         arrived = {}
         for key in (key for node in waiting.tree for key in node.keys):
             index = context.storage.get(t.COMPLETED_COMMANDS, update.sub, key)
-            if index is not None and (is_completion(key) or index >= update.row.replayed):
+            if index and (is_completion(key) or index >= update.row.replayed):
                 frame = context.storage.get(t.JOURNAL, update.sub, index.to_bytes(4, "big"))
                 assert frame is not None, "a journal has no gaps"
                 arrived[key] = Result(index, _succeeded(frame.raw))
@@ -131,7 +131,7 @@ def remaining(context: ApplyContext, update: InvocationUpdate, waiting: Waiting)
             return None
     for key in _signal_keys(waiting):
         index = context.storage.get(t.COMPLETED_COMMANDS, update.sub, key)
-        if index is not None and index >= update.row.replayed:
+        if index and index >= update.row.replayed:
             return None
     return waiting
 

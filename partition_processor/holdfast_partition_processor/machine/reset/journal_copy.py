@@ -10,7 +10,7 @@ from holdfast_partition_processor.machine.journal.notification import completion
 from holdfast_partition_processor.machine.journal.validation import RULES
 from holdfast_partition_processor.machine.retention.unread import counting_answers
 from holdfast_partition_processor.model.cluster.release import SET_ASIDE_FORMAT
-from holdfast_partition_processor.model.tables import COMPLETED_COMMANDS, HeldFrame
+from holdfast_partition_processor.model.tables import COMPLETED_COMMANDS, REOPENED, HeldFrame
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, SIGNAL_FIRST_AWAKEABLE, is_notification
 
@@ -55,10 +55,8 @@ def _index_answers(context: ApplyContext, new: InvocationUpdate, awakeables: set
     """Let each of these awakeables have its first answer that was not set aside, or none."""
     counting = counting_answers(context.storage, new.sub)
     for number in sorted(awakeables):
-        if number in counting:
-            context.storage.put(COMPLETED_COMMANDS, new.sub, signal_key(number), counting[number][0])
-        else:
-            context.storage.delete(COMPLETED_COMMANDS, new.sub, signal_key(number))
+        index = counting[number][0] if number in counting else REOPENED
+        context.storage.put(COMPLETED_COMMANDS, new.sub, signal_key(number), index)
 
 
 def append_result(context: ApplyContext, new: InvocationUpdate, number: int, frame: HeldFrame) -> None:

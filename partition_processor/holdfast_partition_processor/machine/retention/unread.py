@@ -234,7 +234,7 @@ def at_checkpoint(context: ApplyContext, update: InvocationUpdate, report: ep.Ch
     opened = [
         (_DROPPED + t.number_key(index), row.checkpoints)
         for index in report.open_awakeables[0 if is_complete else -DROPPED_MAX :]
-        if context.storage.get(t.COMPLETED_COMMANDS, update.sub, signal_key(index)) is None
+        if not context.storage.get(t.COMPLETED_COMMANDS, update.sub, signal_key(index))
     ]
     earlier = dict(dropped_rows(context, update))
     forgotten = earlier.pop(_FORGOTTEN, 0)
@@ -265,7 +265,7 @@ def takes_answer(context: ApplyContext, update: InvocationUpdate, answer: pb.Not
     first_index = storage.get(t.COMPLETED_COMMANDS, update.sub, signal_key(answer.signal_id))
     if context.format < UNCONSUMED_MESSAGES_FORMAT:
         return first_index is None
-    if first_index is not None:
+    if first_index:  # It may be `REOPENED`.
         first = storage.get(t.JOURNAL, update.sub, t.number_key(first_index))
         assert first is not None, "a journal has no gaps"
         other_answer(context, row, first.raw[HEADER_BYTES:], answer)

@@ -41,7 +41,7 @@ class ScriptJournal(Journal):
                 extra=outside_replay(),
             )
 
-    def _text_of(self, mismatch: Mismatch) -> str:
+    def text_of(self, mismatch: Mismatch) -> str:
         advice = (
             "Nothing was changed. If the program was edited, restore its earlier steps or branch on ctx.patched.",
             "Otherwise look for the clock, random numbers, the order of a set, or a network call outside of ctx.run.",

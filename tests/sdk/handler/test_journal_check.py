@@ -11,9 +11,11 @@ from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.journal.rules import CURRENT_RULES
 from holdfast._handler.replay.journal_check import JournalCheck
 from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import PROTOCOL_VERSION, MessageType
+from tests.sdk.testing.scrambled_codec import SECRET, Scrambled
 
 approvals = Service("approvals")
 
@@ -59,3 +61,26 @@ async def test_a_check_leaves_nothing_to_the_garbage_collector() -> None:
         threads.close()
     assert all(each.fits for each in answers)
     assert not kept
+
+
+async def check_lost_attempt(definition: HandlerDefinition, asked: str) -> ep.JournalChecked:
+    """Check, under a codec, an invocation without commands whose attempt has failed after it asked for a signal."""
+    loop = asyncio.get_running_loop()
+    threads = WorkerThreads(loop, "checks", 1)
+    environment = AttemptEnvironment(loop, StepExecutor(loop, threads), threads, codec=Scrambled())
+    opening = ep.Open(protocol_version=PROTOCOL_VERSION, invocation_id="inv_1", rules=CURRENT_RULES)
+    request, answer = ep.CheckJournal(open=opening, has_failed=True, asked_signals=[asked]), loop.create_future()
+    checking = JournalCheck(definition, request, environment, answer.set_result)
+    start = pb.StartMessage(id=b"1" * 24, known_entries=1)
+    loop.call_soon(checking.receive, MessageType.START, start.SerializeToString())
+    loop.call_soon(checking.receive, MessageType.INPUT, pb.InputCommandMessage().SerializeToString())
+    return await answer
+
+
+async def test_a_codec_hides_the_error_that_is_raised_in_place_of_a_wait() -> None:
+    @Service("cards").handler
+    async def verify(ctx: Context) -> None:
+        raise ValueError(SECRET)
+
+    checked = await check_lost_attempt(verify.definition, "go")
+    assert (checked.fits, "ValueError" in checked.difference, SECRET in checked.difference) == (False, True, False)

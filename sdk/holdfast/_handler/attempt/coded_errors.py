@@ -34,7 +34,7 @@ ATTEMPT_MESSAGE_CHARACTERS_MAX = 4_000
 """Nodes keep no more of an attempt's error."""
 _PLAIN_MESSAGES = (CANCELLED_MESSAGE, KILLED_MESSAGE)
 _PLAIN_CODES = (JOURNAL_MISMATCH, NEWER_FIELD)
-"""The SDK writes these errors for operators, about code that does not fit."""
+"""The SDK writes these errors for operators, about code that does not fit. `FailureReports` omits their values."""
 _UNKNOWN_OUTCOME = OutcomeUnknown().metadata.items()
 
 

@@ -44,6 +44,7 @@ _TRACING = ("traceparent", "tracestate", "baggage")
 _PLACE = pb.IssuedAt(place="x").SerializeToString()[:-2]
 """The tag of a command's last field, its source location. Replay ignores the field, because code may move."""
 _SHOWN_CHARACTERS_MAX = 200
+_SEE_LOG = "  A codec is in use, so only the app's log has the values that differ."
 
 
 def is_same(recorded: bytes, command: bytes) -> bool:
@@ -245,6 +246,10 @@ class Mismatch(msgspec.Struct, frozen=True):
     advice: tuple[str, ...] = ()
     """They follow the advice that every mismatch gets."""
 
+    def without_values(self) -> Mismatch:
+        """Return what nodes may store under a codec, which does not encode the report of a mismatch."""
+        return msgspec.structs.replace(self, values=(_SEE_LOG,)) if self.values else self
+
     def text(self, common_advice: tuple[str, ...] = ()) -> str:
         """``common_advice`` replaces the advice for a served app."""
         return "\n".join((*self.difference, *self.values, *(common_advice or _ADVICE), *self.advice))
@@ -269,14 +274,19 @@ def explain_mismatch(
     return Mismatch(difference, cause=cause, values=values)
 
 
-def explain_moved_step(invocation_id: str, position: int, step: str, difference: str, where: str) -> Mismatch:
-    """Describe a step that has the recorded name, but is another call of its function."""
+def explain_moved_step(invocation_id: str, position: int, step: str, lines: Sequence[str], where: str) -> Mismatch:
+    """Describe a step that has the recorded name, but is another call of its function.
+
+    The first of ``lines`` gives the reason, and any others show values.
+    """
+    reason, *values = (f"  {line}" for line in lines)
     advice = (
         "If the steps are in their order and only their arguments vary, give them an identity: ctx.step(identity=...)."
     )
     return Mismatch(
-        (heading(invocation_id, position), f"  now:      {step}  ({where})", f"  {difference}"),
+        (heading(invocation_id, position), f"  now:      {step}  ({where})", reason),
         cause="another call of a step",
+        values=tuple(values),
         advice=(advice,),
     )
 

@@ -110,8 +110,10 @@ class JournalCheck:
             if (mismatch := self._journal.mismatch) is None:
                 return message  # The journal could not be read.
             return "\n".join(mismatch.difference if self._has_codec else mismatch.difference + mismatch.values)
-        if end == "failed" and (failure := self._new_failure()):
-            return failure
+        if end == "failed":
+            message = self._failure_summary()  # The replay's traceback may quote values.
+            if not self._has_failed_as_before():
+                return message
         if self._given is not None:
             return ""  # The invocation stays on this code.
         # Later code that does not ask has kept only the new path. Earlier code has only the old one.
@@ -129,13 +131,14 @@ class JournalCheck:
                 return f'step "{step.name}" has begun with at_most_once, and this code would run it again'
         return self._other_wait(end, message)
 
-    def _new_failure(self) -> str:
-        """Describe the handler's error, unless it was raised past the journal's end, where the old code failed too."""
+    def _has_failed_as_before(self) -> bool:
+        """Return whether the handler's error was raised past the journal's end, where the old code failed too."""
+        has_failed_there = self._request.has_failed and not self._request.is_suspended
+        return has_failed_there and not self._journal.commands_left and not isinstance(self._replay.error, InvalidValue)
+
+    def _failure_summary(self) -> str:
         error = self._replay.error
         assert error is not None, "a failed replay has an error"
-        has_failed_there = self._request.has_failed and not self._request.is_suspended
-        if has_failed_there and not self._journal.commands_left and not isinstance(error, InvalidValue):
-            return ""
         summary = type(error).__name__ if self._has_codec else summarize_error(error)
         place = raise_location(error)
         return f"the replay fails with {summary}" + ("" if place in summary else f", in {place}")

@@ -211,19 +211,20 @@ class MovedSteps:
         self._displaced: dict[tuple[str, bytes], int] = {}  # recorded steps whose place another step has taken
         self._strays: dict[tuple[str, bytes], int] = {}  # issued steps that have taken the place of another
 
-    def find_difference(self, name: str, index: int, recorded: bytes | None, field: bytes) -> str | None:
+    def find_difference(self, name: str, index: int, recorded: bytes | None, field: bytes) -> list[str] | None:
         """Take a step whose encoded mark is not in its ``recorded`` command, which is None for a new command. Return
-        the reason if the code does not match the journal."""
+        the reason if the code does not match the journal, followed by any line that shows values."""
         now = IssuedAt.FromString(field).step
         before = b"" if recorded is None else IssuedAt.FromString(recorded).step
         if recorded is not None and before[:1] != now[:1]:
             return None  # An earlier SDK recorded it, or the code has gained or lost an identity.
         if before.startswith(_IDENTITY):
-            return f"identity: recorded {before[1:].decode(errors='replace')}, now {now[1:].decode()}"
+            values = f"identity: recorded {before[1:].decode(errors='replace')}, now {now[1:].decode()}"
+            return ["It was recorded with another identity.", values]
         if (earlier := self._displaced.get((name, now))) is not None:
-            return f"Its arguments are those recorded for command {earlier}, whose result went to another call."
+            return [f"Its arguments are those recorded for command {earlier}, whose result went to another call."]
         if recorded is not None:
             if (earlier := self._strays.get((name, before))) is not None:
-                return f"Its recorded arguments are now those of command {earlier}, which got another call's result."
+                return [f"Its recorded arguments are now those of command {earlier}, which got another call's result."]
             self._displaced[name, before] = self._strays[name, now] = index
         return None

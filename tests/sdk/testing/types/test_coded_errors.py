@@ -9,7 +9,17 @@ from typing import Any
 
 import pytest
 
-from holdfast import Client, Context, RetryPolicy, Service, TerminalError, Workflow, WorkflowContext
+from holdfast import (
+    Client,
+    Context,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+)
 from holdfast._calls.error_texts import decode_text, encode_text, frames_and_classes
 from holdfast._handler.attempt.coded_errors import CodedErrors
 from holdfast._handler.journal import journal
@@ -196,3 +206,34 @@ async def test_report_of_a_wait_quotes_no_value(is_signal: bool) -> None:
         [failure] = [each.last_failure async for each in engine.invocations()]
         assert "does not fit" in failure
         assert SECRET.encode() not in stored_bytes(engine)
+
+
+WRITES = {
+    "state": lambda ctx, text: ctx.set("card", text),
+    "send": lambda ctx, text: ctx.options(delay="1h").send(refuses, text),
+    "identity": lambda ctx, text: ctx.step(identity=text)(int),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_only_the_log_has_the_values_of_a_mismatch(write: str, caplog) -> None:
+    def release(label: str) -> VirtualObject:
+        wallet = VirtualObject("wallet")
+
+        @wallet.handler
+        async def save(ctx: ObjectContext) -> None:
+            WRITES[write](ctx, f"{SECRET} {label}")
+            await ctx.sleep(60)
+
+        return wallet
+
+    async with Engine([release("old"), shop], codec=Scrambled()) as engine:
+        run = await engine.send_by_name("wallet", "save", key="ada")
+        await engine.advance(1)
+        await engine.deploy([release("new"), shop], take_over=True)
+        with pytest.raises(HandlerFailed, match=f"{SECRET} old"):
+            await run.result()
+        [failure] = [each.last_failure async for each in engine.invocations() if each.id == run.id]
+        assert "does not match the journal" in failure
+        assert SECRET.encode() not in stored_bytes(engine)
+    assert f"{SECRET} old" in caplog.text

@@ -341,3 +341,30 @@ async def test_a_removed_wait_for_a_signal_is_noticed_after_the_old_worker_was_k
             await old.wait()
         async with worker(node, "claims-2", claims):
             await soon(lambda: "does not wait for there" in node.done("invocations", "why", sent.id), "it is stranded")
+
+
+async def test_a_run_whose_update_has_waited_for_a_release_goes_on_there(node):
+    def release(kind):
+        orders = Workflow("orders")
+
+        @orders.main
+        async def run(ctx: WorkflowContext) -> list[str]:
+            await ctx.run(int)
+            await ctx.handle_updates(placed := [], until=lambda: placed)
+            return placed
+
+        @orders.update
+        async def place(ctx: WorkflowContext, placed: list, order: kind) -> None:
+            placed.append(await ctx.run(repr, order))
+
+        return orders, run, place
+
+    (old, run, _), (new, _, place) = release(Order), release(Discounted)
+    async with Client(node.address) as client, asyncio.timeout(60):
+        async with worker(node, "orders-1", old):
+            sent = await client.send(run["1"])
+            await soon(lambda: "update" in node.done("invocations", "why", sent.id), "it waits for updates")
+            await client.send(place["1"], Discounted("tea", 20))
+            await soon(lambda: "`discount`" in node.done("invocations", "why", sent.id), "the update waits")
+        async with worker(node, "orders-2", new):
+            assert await sent.result() == [repr(Discounted("tea", 20))]

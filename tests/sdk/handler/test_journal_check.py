@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 
-from holdfast import Context, Service
+import pytest
+
+from holdfast import Context, Service, Workflow, WorkflowContext
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._handler.capacity.threads import WorkerThreads
 from holdfast._handler.journal.rules import CURRENT_RULES
@@ -14,6 +16,7 @@ from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import PROTOCOL_VERSION, MessageType
 from tests.sdk.testing.scrambled_codec import SECRET, Scrambled
 
@@ -84,3 +87,19 @@ async def test_a_codec_hides_the_error_that_is_raised_in_place_of_a_wait() -> No
 
     checked = await check_lost_attempt(verify.definition, "go")
     assert (checked.fits, "ValueError" in checked.difference, SECRET in checked.difference) == (False, True, False)
+
+
+@pytest.mark.parametrize("handles_updates", [True, False])
+async def test_a_run_that_has_waited_for_updates_fits_code_that_handles_them(handles_updates: bool) -> None:
+    claims = Workflow("claims")
+
+    @claims.main
+    async def run(ctx: WorkflowContext) -> None:
+        if handles_updates:
+            await ctx.handle_updates([])
+
+    @claims.update
+    async def approve(ctx: WorkflowContext, approvals: list) -> None:
+        pass
+
+    assert (await check_lost_attempt(run.definition, UPDATE_SIGNAL)).fits == handles_updates

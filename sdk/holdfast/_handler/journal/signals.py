@@ -243,6 +243,10 @@ class Signals:
         self._update_waiter = waiter
         return self._updates
 
+    @property
+    def has_asked_for_updates(self) -> bool:
+        return self._update_waiter is not None and self._update_waiter.has_opened
+
     def watch_promise(self, completion_id: int, waiter: AnswerWaiter, name: str | None) -> None:
         """Tell the node in the end if the handler has not read the result of this wait for a promise.
 

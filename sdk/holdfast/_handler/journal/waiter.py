@@ -46,6 +46,9 @@ class Reader(Protocol):
 class UpdateWaiter(Waiter, Protocol):
     """The recipient of a run's updates."""
 
+    has_opened: bool
+    """Whether the run has called ``ctx.handle_updates`` in this attempt."""
+
     @property
     def validates(self) -> bool:
         """Whether it may refuse an update that arrives now, even if it is not `awaited`."""

@@ -33,6 +33,7 @@ from holdfast.errors import InvalidValue, JournalMismatch
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, MessageType
 from holdfast_proto.journal.journal_commands import RANDOM_MARKER
 
@@ -150,6 +151,8 @@ class JournalCheck:
             if end == "waits" and journal.suspended_on.waiting_named_signals and self._last_signal in journal.unread:
                 return f'it has received signal "{self._last_signal}", but with this code {message}'
             lost = set(request.asked_signals) - journal.signal_names(pending_only=False)
+            if journal.has_asked_for_updates:
+                lost.discard(UPDATE_SIGNAL)
             if lost and not journal.goes_on_with_marker:
                 return f'it waits for signal "{min(lost)}", which this code does not wait for there: {message}'
             return ""
@@ -181,7 +184,7 @@ class _CheckedCompletions(Completions, kw_only=True):
 class _CheckedJournal(TracedJournal):
     """Notes what the handler waits for at the end, and keeps the handler's log lines out of the worker's log."""
 
-    __slots__ = ("_asked", "_given", "suspended_on", "unread")
+    __slots__ = ("_asked", "_given", "_had_asked_for_updates", "suspended_on", "unread")
 
     def __init__(self, invocation_id: str, command_bytes_max: int, given: GivenResult | None) -> None:
         super().__init__(invocation_id, command_bytes_max)
@@ -191,6 +194,15 @@ class _CheckedJournal(TracedJournal):
         self.suspended_on = pb.SuspensionMessage()
         self.unread: set[str] = set()
         self._asked: set[str] = set()
+        self._had_asked_for_updates = False
+
+    @property
+    def has_asked_for_updates(self) -> bool:
+        return self._had_asked_for_updates if self.signals is None else self.signals.has_asked_for_updates
+
+    def close(self) -> None:
+        self._had_asked_for_updates = self.has_asked_for_updates  # Closing drops the signals.
+        super().close()
 
     def patched(self, change: str) -> bool:
         self._asked.add(change)

@@ -20,10 +20,10 @@ from holdfast_partition_processor.invoker.attempt.attempt_failure import Failed
 from holdfast_partition_processor.invoker.attempt.attempt_opening import is_in_ramp
 from holdfast_partition_processor.invoker.attempt.attempt_stream import AttemptStream
 from holdfast_partition_processor.invoker.attempt.attempt_trace import AttemptTrace, export_stopped
-from holdfast_partition_processor.invoker.attempt.frame_reader import Received
 from holdfast_partition_processor.invoker.attempt.held_runs import HeldRuns
 from holdfast_partition_processor.invoker.attempt.host import InvokerHost
 from holdfast_partition_processor.invoker.attempt.options import InvokerOptions
+from holdfast_partition_processor.invoker.attempt.received import Received
 from holdfast_partition_processor.invoker.failures import refusals
 from holdfast_partition_processor.invoker.failures.failure_policy import FailurePolicy
 from holdfast_partition_processor.invoker.failures.step_retries import OpenRetries

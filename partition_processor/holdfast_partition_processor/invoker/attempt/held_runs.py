@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 
 from holdfast_partition_processor.invoker.attempt.attempt import Attempt
-from holdfast_partition_processor.invoker.attempt.frame_reader import Received
+from holdfast_partition_processor.invoker.attempt.received import Received
 from holdfast_proto.journal.journal_commands import Delay, commands_where
 
 HELD_FRAMES_MAX = 16

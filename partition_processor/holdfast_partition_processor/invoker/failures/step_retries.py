@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.invoker.attempt import attempt_failure
 from holdfast_partition_processor.invoker.attempt.attempt import OPEN, Attempt
 from holdfast_partition_processor.invoker.attempt.attempt_failure import JITTER, Failed, FrameRefused
-from holdfast_partition_processor.invoker.attempt.frame_reader import Received
+from holdfast_partition_processor.invoker.attempt.received import Received
 from holdfast_partition_processor.invoker.failures.failure_policy import FailurePolicy
 from holdfast_partition_processor.model.command import ParsedFrame, Retry
 from holdfast_partition_processor.model.telemetry.counts import FailureClass

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, TypeGuard, cast
 
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.journal.rules import STOP_RULES
@@ -112,12 +112,12 @@ class Timer:
         seen: set[int] = set()  # Tasks may await each other.
         children: defaultdict[int, list[DurableTask[Any]]] | None = None
         while pending:
-            if not isinstance(future := pending.pop(), DurableTask):
+            if not _is_task(future := pending.pop()):
                 pending += gathered_futures(future)
             elif not (future.serial in seen or future.done()):
                 seen.add(future.serial)
-                yield (task := cast("DurableTask[Any]", future))
-                pending.append(awaited := awaited_future(task))
+                yield future
+                pending.append(awaited := awaited_future(future))
                 if type(awaited) is asyncio.Future:
                     children = self._later_tasks() if children is None else children
                     pending += children[future.serial]
@@ -177,9 +177,8 @@ def _cleanup_of(task: DurableTask[Any], loop: TimerLoop) -> list[Any]:
         if (future := pending.pop()) is None or id(future) in seen or _is_done(future):
             continue
         seen.add(id(future))
-        if isinstance(future, DurableTask):
-            inner = cast("DurableTask[Any]", future)
-            pending.append(awaited_future(inner) if inner.is_cleanup or inner.follows_cancellation else None)
+        if _is_task(future):
+            pending.append(awaited_future(future) if future.is_cleanup or future.follows_cancellation else None)
         elif _is_step(future) or hasattr(future, "invocation_id_future"):
             if (future.is_cleanup or is_cancelled) and not future.is_stopping:
                 found.append(future)
@@ -190,6 +189,10 @@ def _cleanup_of(task: DurableTask[Any], loop: TimerLoop) -> list[Any]:
 
 _is_done = asyncio.Future[Any].done
 """Unlike the method of a signal's future, this takes no signal."""
+
+
+def _is_task(future: object) -> TypeGuard[DurableTask[Any]]:
+    return isinstance(future, DurableTask)
 
 
 def _is_step(future: object) -> bool:

@@ -124,7 +124,7 @@ def described(value: Any) -> Any:
     return described(vars(value)) if hasattr(value, "__dict__") else value
 
 
-@pytest.mark.parametrize(("hint", "value"), VALUES, ids=repr)
+@pytest.mark.parametrize(("hint", "value"), VALUES)
 def test_value_comes_back_with_or_without_a_type_for_its_writer(hint, value):
     reader = serde_for(hint)
     for data in (reader.serialize(value), serialize_with_unset(reader, value), serde_of(value).serialize(value)):

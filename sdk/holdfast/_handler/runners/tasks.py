@@ -237,8 +237,13 @@ class DurableTask(asyncio.Task[T]):
             cast("TaskCoroutine", super().get_coro()).replace_next_cancel(request, loop, on_missed)
         return super().cancel(msg)
 
-    def leave_shelter(self) -> bool:
-        """Return whether a cancellation was put off."""
+    def leave_shelter(self, *, is_overdue: bool) -> bool:
+        """Return whether a cancellation was put off, and is due now.
+
+        The invocation's goes first: it will be raised at this wait, and a TimeoutError would skip the refund."""
+        if self.request is not None and not is_overdue:
+            self.is_sheltered = False
+            return False
         count, self._cancels_put_off, self.is_sheltered = self._cancels_put_off, 0, False
         for _ in range(count):
             self.cancel()

@@ -146,7 +146,7 @@ class _Shelter:
 
     def complete(self, notification: pb.Notification) -> None:
         for task in [*self._tasks]:
-            self._end(task)
+            self._end(task, is_overdue=True)
 
     def fail(self, error: BaseException) -> None:
         """Do nothing, because no code of the handler waits for the sleep."""
@@ -159,11 +159,11 @@ class _Shelter:
         if awaited is not None and (_cleanup_of(task, self._loop) or waits_in_cleanup(task.get_coro())):
             awaited.add_done_callback(partial(self._follow, task))
         else:
-            self._end(task)
+            self._end(task, is_overdue=False)
 
-    def _end(self, task: DurableTask[Any]) -> None:
+    def _end(self, task: DurableTask[Any], *, is_overdue: bool) -> None:
         reader = self._tasks.pop(task)
-        if task.leave_shelter() and task.done() and reader is not None and not reader.is_sheltered:
+        if task.leave_shelter(is_overdue=is_overdue) and task.done() and reader is not None and not reader.is_sheltered:
             reader.uncancel()  # Its cancellation went to a task that has ended without it.
             reader.cancel()
 

@@ -156,6 +156,29 @@ async def test_two_timeouts_that_have_passed_do_not_hide_the_cancellation():
     assert bank.ledger == ["paid", "released", "logged"]
 
 
+@pytest.mark.parametrize("limit", [under_timeout, under_wait_for])
+async def test_the_cancellation_goes_before_a_timeout_that_has_waited_for_cleanup(limit):
+    async def body(ctx):
+        await by_two_steps(ctx)
+        await ctx.run(note, "shipped")
+
+    async def refunding(ctx, body):
+        try:
+            await limit(ctx, body)
+        except TimeoutError:
+            return
+        except Cancelled:
+            await ctx.run(note, "refunded")
+            raise
+
+    services, handler = served(refunding, body)
+    async with Engine(services) as engine:
+        run = await cancel_and_outlast_the_timeout(engine, handler)
+        with pytest.raises(TerminalError, match="cancelled"):
+            await run.result()
+    assert bank.ledger == ["paid", "released", "refunded"]
+
+
 async def test_a_journal_of_earlier_rules_keeps_its_timeout(monkeypatch):
     monkeypatch.setattr(journal, "CURRENT_RULES", STOP_RULES - 1)
     monkeypatch.setattr(journal, "RULES_FIELD", rules_field(STOP_RULES - 1))

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from holdfast import Context, Service, TerminalError
+from holdfast import Context, RetryPolicy, Service, TerminalError
 from holdfast.testing import Engine
 
 ledger = []
@@ -71,3 +71,61 @@ async def test_a_background_task_is_held_back_during_the_cleanups_own_steps(clea
             await run.result()
     assert ledger == expected
     assert ("a background task is stopped" in caplog.text) == (cleanup is ignores_it)
+
+
+async def cancel_once_it_waits(engine, code):
+    ledger.clear()
+    run = await engine.send(code)
+    await engine.settle()
+    await run.cancel()
+    return run
+
+
+async def test_a_task_stays_held_back_while_the_handlers_generator_is_closed():
+    service = Service("orders")
+
+    async def pages(ctx):
+        try:
+            yield 1
+        finally:
+            await ctx.run(note, "closed")
+
+    @service.handler
+    async def code(ctx: Context) -> None:
+        is_closing = asyncio.Event()
+        task = asyncio.create_task(flush_when(ctx, is_closing))
+        try:
+            async for _ in pages(ctx):
+                await ctx.sleep("1d")
+        finally:
+            is_closing.set()
+            await ignores_it(ctx, task)
+
+    async with Engine([service]) as engine:
+        run = await cancel_once_it_waits(engine, code)
+        with pytest.raises(TerminalError, match="cancelled"):
+            await run.result()
+    assert ledger == ["released", "closed"]
+
+
+async def test_a_second_cancellation_ends_the_wait_for_a_step_that_cleanup_has_left():
+    service = Service("orders")
+
+    async def release() -> None:
+        await note("tried")
+        raise ConnectionError
+
+    @service.handler
+    async def code(ctx: Context) -> None:
+        try:
+            await ctx.sleep("1d")
+        finally:
+            ctx.step(retry=RetryPolicy(initial_interval="1h", max_interval="1h"))(release)
+
+    async with Engine([service]) as engine:
+        run = await cancel_once_it_waits(engine, code)
+        await engine.settle()
+        await run.cancel()
+        await engine.settle()
+        assert (await run.status()).status == "failed"
+    assert ledger == ["tried"]

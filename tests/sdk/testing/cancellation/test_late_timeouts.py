@@ -215,6 +215,16 @@ async def in_gather(ctx):
     await asyncio.gather(only_works(ctx), sleeps_first(ctx))
 
 
+async def sleeps_between_steps(ctx):
+    try:
+        await ctx.sleep(1)
+    finally:
+        await ctx.run(asyncio.sleep, 0)
+        await ctx.sleep(1)
+        await ctx.run(note, "released")
+    await ctx.run(note, "shipped")
+
+
 async def in_task(ctx):
     async def body():
         try:
@@ -272,6 +282,7 @@ async def ledger_after_a_pause(body, beside=None, **options):
         (sleeps_first, ["released", "timed out"]),
         (hangs_in_cleanup, ["waiting", "timed out"]),
         (only_works, ["timed out"]),
+        (sleeps_between_steps, ["released", "timed out"]),
         (in_task, ["released", "timed out"]),
         (under_a_second_timeout, ["released", "timed out"]),
         (in_group, ["released", "timed out"]),
@@ -279,6 +290,27 @@ async def ledger_after_a_pause(body, beside=None, **options):
 )
 async def test_after_an_outage_only_the_cleanup_gets_more_time(body, ledger, replay):
     assert await ledger_after_a_pause(body, replay=replay) == ledger
+
+
+async def test_a_refund_runs_if_the_timeout_passes_in_an_outage_after_the_cancellation():
+    async def body(ctx):
+        try:
+            await ctx.sleep(100)
+        except Cancelled:
+            await ctx.sleep(1)
+            await ctx.run(note, "refunded")
+
+    services, handler = served(under_timeout, body)
+    async with Engine(services) as engine:
+        run = await engine.send(handler)
+        await engine.settle()
+        await engine.cancel(run.id)
+        await engine.settle()
+        await engine.pause(run.id)
+        await engine.advance(10)
+        await engine.resume(run.id)
+        await run.result()
+    assert bank.ledger == ["refunded"]
 
 
 async def test_the_other_parts_of_a_gather_time_out_at_once():

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from holdfast import Context, IngressError, Service, TerminalError
+from holdfast import Context, IngressError, Service, TerminalError, saga
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
 from holdfast.testing import Engine, _driver
@@ -349,6 +349,10 @@ async def call_deliver(ctx):
     await ctx.call(deliver)
 
 
+async def keep_deliver(ctx):
+    await ctx.options(cancel_abandoned=False).call(deliver)
+
+
 async def emits_in_finally(ctx):
     try:
         await call_deliver(ctx)
@@ -379,6 +383,14 @@ async def test_a_callee_is_cancelled_only_if_cleanup_follows_its_call(part, ledg
     assert ("keeps running" if "delivered" in ledger else "cancels its call") in caplog.text
 
 
+async def test_the_option_that_the_warning_names_keeps_the_callee():
+    services, handler = served(lambda ctx: in_finally(ctx, keep_deliver))
+    async with Engine(services) as engine:
+        await end_of(engine, handler)
+        await engine.advance("2h")
+    assert store.ledger == ["unlocked", "delivered"]
+
+
 @pytest.mark.parametrize("replay", ["always", "never"])
 async def test_a_cancellation_spares_that_cleanup(replay):
     async def part(ctx):
@@ -399,6 +411,38 @@ async def test_a_cancellation_spares_that_cleanup(replay):
         with pytest.raises(TerminalError, match="declined"):
             await run.result()
         assert store.ledger == ["packed", "unlocked"]
+
+
+async def test_cancellations_end_cleanup_that_waits_for_ever():
+    async def part(ctx):
+        try:
+            await wait_a_month(ctx)
+        finally:
+            await ctx.signal("released", bool)
+
+    services, handler = served(part)
+    async with Engine(services) as engine:
+        run = await engine.send(handler)
+        await until(lambda: store.has_ended)
+        await engine.settle()
+        assert (await run.status()).status == "suspended"
+        for _ in range(2):
+            await engine.cancel(run.id)
+            await engine.settle()
+        with pytest.raises(TerminalError, match="declined"):
+            await run.result()
+
+
+async def test_a_saga_undoes_the_step_that_a_left_task_was_waiting_for():
+    async def part(ctx):
+        async with saga(ctx) as steps:
+            steps.undo(note, "unpacked")
+            await work(ctx)
+
+    services, handler = served(part)
+    async with Engine(services) as engine:
+        await end_of(engine, handler)
+        assert store.ledger == ["packed", "unpacked"]
 
 
 async def test_a_failure_of_that_cleanup_is_logged(caplog):

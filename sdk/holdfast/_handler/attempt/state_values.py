@@ -9,7 +9,6 @@ from types import NoneType
 from typing import Any
 
 from holdfast._calls import wire
-from holdfast._handler.attempt.fit import OTHER_CODE
 from holdfast._handler.attempt.invocation import Invocation, outside_replay
 from holdfast._handler.attempt.newer_fields import ForeignValue, must_wait, wait_for_fields
 from holdfast._handler.attempt.received import TYPED_SERDES, stable
@@ -62,9 +61,7 @@ def state_reader(type_or_serde: Any, rules: int) -> Serde[Any]:
     )
 
 
-def state_decoder(
-    journal: Journal, invocation: Invocation, name: str, type_or_serde: Any, default: Any
-) -> wire.Decode[Any]:
+def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any) -> wire.Decode[Any]:
     """Return the decoder for ``ctx.get``. It yields ``default`` for a stored None that the type does not allow."""
     what, has_fields = f"state {name!r}", False
     if type(type_or_serde) is type and type_or_serde in _SCALAR_SERDES:
@@ -82,7 +79,7 @@ def state_decoder(
         except InvalidValue as error:
             if content == b"null":
                 return default
-            raise _misfit(journal, invocation, what, error) from error.__cause__
+            raise _misfit(journal, error) from error.__cause__
         if has_fields:
             _warn_of_lost_fields(what, serde, content, value)
         return value
@@ -97,7 +94,7 @@ def read_item(
     try:
         item = wire.read_value(stable(journal, *place, serde), for_reader(serde, content), what)
     except InvalidValue as error:
-        raise _misfit(journal, invocation, what, error) from error.__cause__
+        raise _misfit(journal, error) from error.__cause__
     if _may_lose_fields(serde):
         if invocation.newer_fields and journal.rules >= FIT_RULES:
             wait_for_fields(journal, invocation.newer_fields, content, item)
@@ -105,13 +102,9 @@ def read_item(
     return item
 
 
-def _misfit(journal: Journal, invocation: Invocation, what: str, error: InvalidValue) -> InvalidValue:
-    """A codec does not encode the report of a wait, so with one it omits the error, which may quote the value."""
-    if journal.rules < FIT_RULES:
-        return error
-    if invocation.payloads is None:
-        return must_wait(journal, ForeignValue(*error.args))
-    return must_wait(journal, ForeignValue(f"{what} does not fit the type that the code asks for. {OTHER_CODE}"))
+def _misfit(journal: Journal, error: InvalidValue) -> InvalidValue:
+    """``error`` is that of `wire.read_value`, which quotes its cause."""
+    return error if journal.rules < FIT_RULES else must_wait(journal, ForeignValue(str(error), error.__cause__))
 
 
 def _may_lose_fields(serde: Serde[Any]) -> bool:

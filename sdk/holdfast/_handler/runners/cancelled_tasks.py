@@ -15,11 +15,11 @@ from weakref import WeakValueDictionary
 
 from holdfast._handler.diagnostics.location import await_location, caller
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.runners.cleanup_code import is_handling, is_leaving, running_frames, waiting_frames
+from holdfast._handler.runners.awaited_work import awaits_step_or_call, is_cleaning_up
+from holdfast._handler.runners.cleanup_code import is_handling, running_frames, waiting_frames
 from holdfast._handler.runners.cleanup_only import CleanupOnly
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.runner import DurableFuture
-from holdfast._handler.runners.shields import awaits_step_or_call
 from holdfast._handler.runners.task_cancellation import TaskCancellation
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast_proto.system.asyncio_internals import awaited_future, gathered_futures
@@ -63,7 +63,9 @@ class CancelledTasks:
         if _is_reached(task) or task.follows_cancellation or not self._is_stopped(task):
             return False
         keeper = self._keeper_of(task)
-        return keeper is not None and _is_leaving(keeper) and awaits_step_or_call(keeper) and not _is_leaving(task)
+        return (
+            keeper is not None and is_cleaning_up(keeper) and awaits_step_or_call(keeper) and not is_cleaning_up(task)
+        )
 
     def release_held(self) -> bool:
         """Wake the tasks that need wait no longer, and return whether there were any."""
@@ -113,7 +115,7 @@ class CancelledTasks:
         keeper = self._keeper_of(task)
         if keeper is None or _is_passing_on(keeper):
             return False
-        return not _is_leaving(keeper) or self._awaits_own_work(keeper)
+        return not is_cleaning_up(keeper) or self._awaits_own_work(keeper)
 
     def _keeper_of(self, task: DurableTask[Any]) -> DurableTask[Any] | None:
         return next((each for each in self._creators(task) if _is_reached(each) or each.follows_cancellation), None)
@@ -136,10 +138,6 @@ class CancelledTasks:
             if (creator := next((each for each in creators if each is not None and not each.done()), None)) is None:
                 return
             yield (task := creator)
-
-
-def _is_leaving(task: DurableTask[Any]) -> bool:
-    return is_leaving([*waiting_frames(task.get_coro())])
 
 
 def _is_reached(task: DurableTask[Any]) -> bool:

@@ -15,10 +15,11 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from holdfast._handler.runners.cleanup_code import cleanup_under_way, has_cleanup_ahead, is_leaving, waiting_frames
+from holdfast._handler.runners.awaited_work import awaits_step_or_call, is_cleaning_up
+from holdfast._handler.runners.cleanup_code import cleanup_under_way, has_cleanup_ahead
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCalls
-from holdfast._handler.runners.shields import LiveTasks, awaits_step_or_call, keep_awaited
+from holdfast._handler.runners.shields import LiveTasks, keep_awaited
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast._sdk_logger import SdkLogger
 
@@ -50,13 +51,13 @@ class LeftTasks:
             tasks = {serial: task for serial, task in self._loop.live_tasks().items() if serial <= self._last_serial}
             due = [task for task in tasks.values() if task.creator not in tasks and not self._is_spared(task)]
             if not due:
-                return not any(map(_is_cleaning_up, tasks.values()))
+                return not any(map(is_cleaning_up, tasks.values()))
             self._cancel(due, tasks)
         return False
 
     def _is_spared(self, task: DurableTask[Any]) -> bool:
         """A task is cancelled once, also by its creator, and only after the work of the cleanup that it was in."""
-        if task.serial in self._cancelled or (task.is_cancelled and _is_cleaning_up(task)):
+        if task.serial in self._cancelled or (task.is_cancelled and is_cleaning_up(task)):
             return True
         frame = self._under_way.get(task.serial)
         return frame is not None and frame is cleanup_under_way(task.get_coro()) and awaits_step_or_call(task)
@@ -69,7 +70,7 @@ class LeftTasks:
         self._loop.run()
         cleaning = set[int]()
         for serial, task in tasks.items():
-            if task.creator in cleaning or (not task.done() and _is_cleaning_up(task)):
+            if task.creator in cleaning or (not task.done() and is_cleaning_up(task)):
                 cleaning.add(serial)
         self._calls.keep_given_up(lambda call: call.task not in cleaning)
 
@@ -102,10 +103,6 @@ def keep_new_cleanup(loop: InvocationLoop) -> list[Any]:
     for future in steps:
         future.add_done_callback(keep_awaited)
     return steps
-
-
-def _is_cleaning_up(task: DurableTask[Any]) -> bool:
-    return is_leaving([*waiting_frames(task.get_coro())])
 
 
 def _open_steps(loop: InvocationLoop) -> Iterator[Any]:

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from typing import Any, cast
+from typing import Any
 
+from holdfast._handler.runners.awaited_work import is_step_or_call
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall
-from holdfast._handler.runners.runner import DurableFuture, SignalFuture
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast_proto.system.asyncio_internals import awaited_future, gathered_futures
 
@@ -73,26 +73,11 @@ class ShieldedWork:
     def await_steps_and_calls(self) -> bool:
         """Make the invocation wait for the protected steps and calls, and return whether any is unfinished."""
         self._futures = {key: future for key, future in self._futures.items() if not future.done()}
-        unfinished = [future for future in self._futures.values() if _is_step_or_call(future)]
+        unfinished = [future for future in self._futures.values() if is_step_or_call(future)]
         for future in unfinished:
             future.remove_done_callback(keep_awaited)  # That of the previous call.
             future.add_done_callback(keep_awaited)
         return bool(unfinished)
-
-
-def awaits_step_or_call(task: DurableTask[Any]) -> bool:
-    """Return whether the task waits for work, also through shields, gathers and other tasks."""
-    shields = cast("InvocationLoop", task.get_loop()).shields
-    pending: list[asyncio.Future[Any]] = [task]
-    seen: set[int] = set()
-    while pending:
-        future = pending.pop()
-        if id(future) not in seen and not future.done():
-            if _is_step_or_call(future):
-                return True
-            seen.add(id(future))
-            pending += (shields[future],) if future in shields else _awaited_by(future)
-    return False
 
 
 def _awaited_by(future: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]]:
@@ -100,13 +85,6 @@ def _awaited_by(future: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]]:
         return gathered_futures(future)
     awaited = awaited_future(future)
     return () if awaited is None else (awaited,)
-
-
-def _is_step_or_call(future: asyncio.Future[Any]) -> bool:
-    """A sleep, a signal or an event does no work, so nothing is lost if the invocation ends without it."""
-    if isinstance(future, SignalFuture):  # That of an event has `on_cancel`, as a call's has.
-        return False
-    return isinstance(future, DurableFuture) and (getattr(future, "is_step", False) or future.on_cancel is not None)
 
 
 def keep_awaited(future: asyncio.Future[Any]) -> None:

@@ -172,9 +172,9 @@ class DurableTask(asyncio.Task[T]):
     """Whether cleanup has created it after that cancellation."""
     ignores_shield = False
     """Whether a shield directly around it protects nothing; see `holdfast.adapters.ignore_shield`."""
-    is_sheltered = False
-    """Whether a plain cancellation is put off until `leave_shelter`; see `timers`."""
-    _cancels_put_off = 0  # They count like asyncio's own, so that each timeout withdraws only its own.
+    defers_cancel = False
+    """Whether a plain cancellation is deferred until `stop_deferring`; see `late_timeouts`."""
+    _deferred_cancels = 0  # They count like asyncio's own, so that each timeout withdraws only its own.
     _requests = 0  # How many of asyncio's count of cancellations are the invocation's.
     _requests_before_timeout = 0  # Set only in `leave_timeout`.
     _is_leaving_group = False
@@ -222,8 +222,8 @@ class DurableTask(asyncio.Task[T]):
             if request is not None:
                 self._anyio_reason = msg
                 loop.anyio.stop_spinning()
-        elif self.is_sheltered and request is None:
-            self._cancels_put_off += 1
+        elif self.defers_cancel and request is None:
+            self._deferred_cancels += 1
             return True
         is_first = request is not self.request
         if request is not None and request.puts_off is not None and request.puts_off(self, is_first=is_first):
@@ -237,20 +237,20 @@ class DurableTask(asyncio.Task[T]):
             cast("TaskCoroutine", super().get_coro()).replace_next_cancel(request, loop, on_missed)
         return super().cancel(msg)
 
-    def leave_shelter(self, *, is_overdue: bool) -> bool:
-        """Return whether a cancellation was put off, and is due now.
+    def stop_deferring(self, *, is_overdue: bool) -> bool:
+        """Carry out the deferred cancellations, and return whether there were any.
 
-        The invocation's goes first: it will be raised at this wait, and a TimeoutError would skip the refund."""
+        The invocation's own goes first: it will be raised at this wait, and a TimeoutError would skip the refund."""
         if self.request is not None and not is_overdue:
-            self.is_sheltered = False
+            self.defers_cancel = False
             return False
-        count, self._cancels_put_off, self.is_sheltered = self._cancels_put_off, 0, False
+        count, self._deferred_cancels, self.defers_cancel = self._deferred_cancels, 0, False
         for _ in range(count):
             self.cancel()
         return count > 0
 
     def hold_back(self, gate_of: Callable[[DurableTask[Any]], asyncio.Future[None] | None]) -> None:
-        """Before each of its further steps, wait for the future that ``gate_of`` returns, if any. An error is not held
+        """Each time it is woken, first wait for the future that ``gate_of`` returns, if any. An error is not held
         back, and the invocation's cancellation ends this."""
         steps = cast("TaskCoroutine", super().get_coro())
         resume, task = steps.send, ref(self)
@@ -271,15 +271,15 @@ class DurableTask(asyncio.Task[T]):
 
     def cancelling(self) -> int:
         """From Python 3.13 on, a task group that raises errors cancels its task again if this is above zero."""
-        count = super().cancelling() + self._cancels_put_off
+        count = super().cancelling() + self._deferred_cancels
         return count - self._requests if self._is_leaving_group else count
 
     def uncancel(self) -> int:
-        if self._cancels_put_off:  # The task has left the block of such a timeout.
-            self._cancels_put_off -= 1
+        if self._deferred_cancels:  # The task has left the block of such a timeout.
+            self._deferred_cancels -= 1
         else:
             super().uncancel()
-        count = super().cancelling() + self._cancels_put_off
+        count = super().cancelling() + self._deferred_cancels
         self._requests = min(self._requests, count)
         return count - min(self._requests, self._requests_before_timeout)
 

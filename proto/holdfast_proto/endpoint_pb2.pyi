@@ -1530,7 +1530,7 @@ class Checkpoint(_message.Message):
     UNREAD_PROMISES_FIELD_NUMBER: _builtins.int
     SHAPE_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
-    LATEST_VARIABLES_FIELD_NUMBER: _builtins.int
+    UPDATE_VERDICTS_FIELD_NUMBER: _builtins.int
     input: _builtins.bytes
     awakeables: _builtins.int
     """the number of awakeables created so far"""
@@ -1544,8 +1544,8 @@ class Checkpoint(_message.Message):
     """of `input`, as in InputCommandMessage"""
     declaration: _builtins.str
     """of `input`; see declarations.py"""
-    latest_variables: _builtins.bytes
-    """for the validators of a workflow's updates; only the SDK reads them"""
+    update_verdicts: _builtins.bytes
+    """those of a workflow's validators; only the SDK reads them"""
     @_builtins.property
     def signals(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """the number of consumed signals, by name; all others are delivered again"""
@@ -1588,11 +1588,11 @@ class Checkpoint(_message.Message):
         unread_promises: _abc.Iterable[_builtins.int] | None = ...,
         shape: _builtins.str = ...,
         declaration: _builtins.str = ...,
-        latest_variables: _builtins.bytes = ...,
+        update_verdicts: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "declaration", b"declaration", "input", b"input", "latest_variables", b"latest_variables", "left_out", b"left_out", "open_awakeables", b"open_awakeables", "read_answers", b"read_answers", "reports_answers", b"reports_answers", "shape", b"shape", "signals", b"signals", "standing_work", b"standing_work", "unread_promises", b"unread_promises", "unread_signals", b"unread_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awakeables", b"awakeables", "cancels", b"cancels", "declaration", b"declaration", "input", b"input", "left_out", b"left_out", "open_awakeables", b"open_awakeables", "read_answers", b"read_answers", "reports_answers", b"reports_answers", "shape", b"shape", "signals", b"signals", "standing_work", b"standing_work", "unread_promises", b"unread_promises", "unread_signals", b"unread_signals", "update_verdicts", b"update_verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

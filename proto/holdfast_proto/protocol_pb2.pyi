@@ -860,7 +860,7 @@ class InputCommandMessage(_message.Message):
     DECLARATION_REST_FIELD_NUMBER: _builtins.int
     START_SHAPE_FIELD_NUMBER: _builtins.int
     ACCEPTED_FOR_FIELD_NUMBER: _builtins.int
-    LATEST_VARIABLES_FIELD_NUMBER: _builtins.int
+    UPDATE_VERDICTS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     shape: _builtins.str
     """Holdfast extension: what the handler took when the call was accepted. "*" is one value, and the parameter's name
@@ -877,7 +877,7 @@ class InputCommandMessage(_message.Message):
     """
     accepted_for: _builtins.int
     """Holdfast extension: a digest of the handler's input in the version that accepted it"""
-    latest_variables: _builtins.bytes
+    update_verdicts: _builtins.bytes
     """Holdfast extension: those of the Checkpoint that has begun this journal"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
@@ -899,11 +899,11 @@ class InputCommandMessage(_message.Message):
         declaration_rest: _builtins.str = ...,
         start_shape: _builtins.str = ...,
         accepted_for: _builtins.int = ...,
-        latest_variables: _builtins.bytes = ...,
+        update_verdicts: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_for", b"accepted_for", "declaration", b"declaration", "declaration_rest", b"declaration_rest", "headers", b"headers", "latest_variables", b"latest_variables", "name", b"name", "readings", b"readings", "shape", b"shape", "start_shape", b"start_shape", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_for", b"accepted_for", "declaration", b"declaration", "declaration_rest", b"declaration_rest", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "start_shape", b"start_shape", "update_verdicts", b"update_verdicts", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -110,7 +110,7 @@ def _new_input(context: ApplyContext, update: InvocationUpdate, message: ep.Chec
         entry.ClearField("readings")
     if context.format >= DECLARATIONS_FORMAT:
         entry.declaration, entry.declaration_rest, entry.accepted_for = "", message.declaration, 0
-        entry.latest_variables = message.latest_variables
+        entry.update_verdicts = message.update_verdicts
     return readings.with_readings(context, entry.SerializeToString(), update.sub, first_index=0, source=PROMISE)
 
 

@@ -125,7 +125,7 @@ class AttemptPayloads:
         if code in _FAILURES and message.HasField(_FAILURES[code]):
             self._errors.decode_failure(getattr(message, _FAILURES[code]))
         if isinstance(message, pb.InputCommandMessage):
-            message.latest_variables = decode(codec, message.latest_variables)
+            message.update_verdicts = decode(codec, message.update_verdicts)
             for header in message.headers:
                 if header.key == FAILURE_HEADER:
                     header.value = self._errors.decoded_report(header.value)
@@ -220,7 +220,7 @@ class AttemptPayloads:
         if code == MessageType.CHECKPOINT:
             checkpoint = ep.Checkpoint.FromString(frame[HEADER_BYTES:])
             checkpoint.input = encode(self._codec, checkpoint.input)
-            checkpoint.latest_variables = encode(self._codec, checkpoint.latest_variables)
+            checkpoint.update_verdicts = encode(self._codec, checkpoint.update_verdicts)
             return encode_frame(code, checkpoint.SerializeToString())
         if self._journal.rules >= CODED_ERROR_RULES:
             frame = self._with_encoded_errors(code, frame, flags)

@@ -1,13 +1,12 @@
 """An update meets its validator as soon as the updates before it have ended, and again at its turn."""
 
-from contextvars import Context
+import threading
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
 from holdfast import TerminalError, Workflow, WorkflowContext
-from holdfast._handler.features.updates.latest_variables import Latest, decode_latest, encode_latest
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
 from tests.sdk.testing.scrambled_codec import Scrambled, stored_bytes
@@ -149,7 +148,7 @@ async def test_updates_that_were_queued_for_stages_in_a_row_get_their_turns() ->
         assert await code_of(sent[-1].result(timeout=5)) == 400
 
 
-async def test_a_validator_gets_the_latest_variables_of_its_type() -> None:
+async def test_a_validator_gets_the_update_verdicts_of_its_type() -> None:
     async def main(ctx: WorkflowContext) -> None:
         for variables in (Survey(["nobody"]), Review(), Survey()):
             await ctx.handle_updates(variables, timeout="1h")
@@ -340,25 +339,135 @@ async def test_a_second_click_is_refused_after_checkpoints(main: Any, replay: An
         for _ in range(2):
             await engine.settle()
             assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
-            assert codec is None or b'"by' not in stored_bytes(engine)
+            assert codec is None or b"refusals" not in stored_bytes(engine)
             await engine.advance(DAY)
         await engine.call(loan.approve["k"], "bob")
         assert await run.result() == ["ann", "bob"]
 
 
-def test_variables_are_carried_only_if_they_come_back_the_same() -> None:
-    @dataclass
-    class Renamed:
-        names: list[str] = field(default_factory=list)
+class Unstorable:
+    def __init__(self) -> None:
+        self.by: list[str] = []
+        self.lock = threading.Lock()
 
-    def renamed(review, who): ...
 
-    renamed.__annotations__["review"] = Renamed
-    updates, context = Loan(tranches).run.definition.updates, Context()
+@pytest.mark.parametrize("reason", ["decided", "decided" * 100], ids=["short", "long"])
+async def test_a_second_click_is_refused_after_a_checkpoint_whatever_the_variables_are(reason: str) -> None:
+    async def main(ctx: WorkflowContext, is_first: bool) -> list[str]:
+        await ctx.sleep(0 if is_first else DAY)
+        await ctx.handle_updates(review := Unstorable(), until=lambda: len(review.by) == 2)
+        return await ctx.checkpoint(False) if is_first else review.by
 
-    def carried(variables: Any) -> bytes:
-        return encode_latest(updates, {"approve": Latest(variables, context)})
+    def undecided(review, who):
+        if who in review.by:
+            raise TerminalError(reason, code=409)
 
-    assert decode_latest(updates, carried(Review(["ann"])), context)["approve"].variables == Review(["ann"])
-    assert not decode_latest(Loan(tranches, renamed).run.definition.updates, carried(Review(["ann"])), context)
-    assert not any(carried(Review(by)) for by in (("ann",), [object()], ["a" * 70_000]))
+    loan = Loan(main, undecided)
+    async with Engine([loan.workflow]) as engine:
+        await engine.send(loan.run["k"], True)
+        for who in ("ann", "bob"):
+            await engine.call(loan.approve["k"], who)
+        await engine.advance("1h")
+        for who in ("ann", "bob"):
+            with pytest.raises(TerminalError, match="^decided$" if reason == "decided" else "refused it") as raised:
+                await engine.call(loan.approve["k"], who, timeout=5)
+            assert raised.value.code == 409
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_the_variables_before_a_checkpoint_refuse_no_new_update(replay: Any) -> None:
+    async def batches(ctx: WorkflowContext, done: list[str]) -> list[str]:
+        await ctx.sleep("1h")
+        await ctx.handle_updates(batch := Review(), until=lambda: len(batch.by) == 2)
+        return done + batch.by if len(done) == 4 else await ctx.checkpoint(done + batch.by)
+
+    def has_room(batch: Review, item: str) -> bool:
+        return len(batch.by) < 2
+
+    loan = Loan(batches, has_room)
+    async with Engine([loan.workflow], replay=replay) as engine:
+        run = await engine.send(loan.run["k"], [])
+        for item in "abcdab":  # The first round's verdicts end with the second round's stage.
+            await engine.call(loan.approve["k"], item, timeout=None)
+            await engine.settle()
+        assert await run.result() == list("abcdab")
+
+
+async def paid_then_checkpointed(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:
+    if approvers and pauses:
+        await ctx.sleep("1d")
+        await ctx.checkpoint(approvers, pauses - 1)
+    await ctx.handle_updates(review := Review(), until=lambda: review.by)
+    await ctx.sleep("1d")
+    return approvers + review.by if approvers else await ctx.checkpoint(review.by, pauses)
+
+
+def paid_then_checkpointed_blocking(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:
+    if approvers and pauses:
+        ctx.sleep("1d").result()
+        ctx.checkpoint(approvers, pauses - 1).result()
+    ctx.handle_updates(review := Review(), until=lambda: review.by).result()
+    ctx.sleep("1d").result()
+    return approvers + review.by if approvers else ctx.checkpoint(review.by, pauses).result()
+
+
+@pytest.mark.parametrize("main", [paid_then_checkpointed, paid_then_checkpointed_blocking])
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize(("pauses", "delay"), [(0, 0), (2, 0), (2, DAY)], ids=["at once", "later", "sent later"])
+async def test_a_click_behind_a_waiting_update_stays_late_across_checkpoints(
+    main: Any, replay: Any, pauses: int, delay: int
+) -> None:
+    loan = Loan(main)
+    note = with_notes(loan)
+    async with Engine([loan.workflow], replay=replay) as engine:
+        run = await engine.send(loan.run["k"], [], pauses)
+        await engine.call(loan.approve["k"], "ann")
+        await engine.advance(delay + 60)
+        noted, click = await engine.send(note["k"]), await engine.send(loan.approve["k"], "ann")
+        assert await code_of(click.result(timeout=None)) == 400
+        await noted.result()
+        await engine.call(loan.approve["k"], "bob")
+        assert await run.result(timeout=None) == ["ann", "bob"]
+
+
+@pytest.mark.parametrize("main", [paid_then_checkpointed, paid_then_checkpointed_blocking])
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_a_late_update_that_needs_the_one_before_it_gets_its_turn_after_a_checkpoint(
+    main: Any, is_killed: bool
+) -> None:
+    loan = Loan(main, lambda review, who: who == "ann" or hasattr(review, "is_noted"))
+
+    @loan.workflow.update
+    def note(ctx: WorkflowContext, review: Any) -> None:
+        review.is_noted = True
+
+    async with Engine([loan.workflow]) as engine:
+        run = await engine.send(loan.run["k"], [], 0)
+        await engine.call(loan.approve["k"], "ann")
+        noted, late = await engine.send(note["k"]), await engine.send(loan.approve["k"], "bob")
+        await engine.settle()
+        if is_killed:
+            await engine.kill(late.id)
+            await noted.result(timeout=None)
+            await engine.call(loan.approve["k"], "bob")
+        assert await run.result(timeout=None) == ["ann", "bob"]
+
+
+async def test_a_second_click_is_refused_after_a_checkpoint_beside_an_open_stage() -> None:
+    def main(ctx: WorkflowContext, is_first: bool) -> None:
+        if is_first:
+            ctx.handle_updates(Review())
+        ctx.sleep("1d").result()
+        ctx.checkpoint(False).result()
+
+    loan = Loan(main)
+    async with Engine([loan.workflow]) as engine:
+        await engine.send(loan.run["k"], True)
+        await engine.call(loan.approve["k"], "ann")
+        await engine.advance(DAY + 60)
+        assert await code_of(engine.call(loan.approve["k"], "ann", timeout=5)) == 400
+        unvalidated = Loan(main, validator=None)
+        await engine.deploy([unvalidated.workflow], take_over=True)
+        again = await engine.send(loan.approve["k"], "ann")
+        await engine.settle()
+        assert (await engine.status(again.id)).status == "pending"

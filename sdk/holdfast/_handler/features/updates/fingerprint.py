@@ -6,7 +6,10 @@ pickle sees what an encoder of values misses: private attributes, slots, the sta
 from __future__ import annotations
 
 import pickle
-from typing import Any
+from collections import deque
+from typing import Any, cast
+
+import msgspec
 
 
 class _Buffer:
@@ -35,3 +38,22 @@ def fingerprint(value: object, bytes_max: int) -> bytes | None:
     except Exception:  # noqa: BLE001 - a user's __reduce__ or __getstate__ may raise anything
         return None
     return buffer.content
+
+
+def snapshot(value: object, bytes_max: int) -> bytes | None:
+    """Like `fingerprint`, but pass over hidden state. That can show a change, but can't prove that there is none."""
+    try:
+        encoded = _encode_attributes(value)
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
+        return None
+    return encoded if len(encoded) <= bytes_max else None
+
+
+def _attributes(value: object) -> object:
+    """Stand in for an object that msgspec does not know."""
+    if isinstance(value, deque):
+        return list(cast("deque[object]", value))
+    return dict(vars(value)) if hasattr(value, "__dict__") and not callable(value) else id(value)
+
+
+_encode_attributes = msgspec.msgpack.Encoder(enc_hook=_attributes).encode

@@ -60,8 +60,10 @@ class CleanupTest:
         return not is_next_round and self.includes(frames)
 
     def includes(self, frames: Sequence[FrameType]) -> bool:
-        is_in_clause = any(_is_in_catching_clause(frame) and frame not in self._in_earlier_clause for frame in frames)
-        return is_in_clause or any(map(_is_in_cleanup_block, frames)) or _is_in_exit(frames)
+        """In Python 3.11, ``wait_for`` awaits ordinary work in a clause, so asyncio's own clauses don't count."""
+        own = [frame for frame in frames if _package_of(frame) != "asyncio"]
+        is_in_clause = any(_is_in_catching_clause(frame) and frame not in self._in_earlier_clause for frame in own)
+        return is_in_clause or any(map(_is_in_cleanup_block, own)) or _is_in_exit(frames)
 
 
 def running_cleanup(outermost: CodeType) -> CleanupCall | None:

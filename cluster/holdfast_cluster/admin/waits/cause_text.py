@@ -243,7 +243,7 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
         "cleanup",
     ),
     StepWait.ENDING: (
-        "; the handler has failed, so that step was asked to stop, and the run ends after it",
+        "; the handler has ended, so that step was asked to stop, and the run ends after it",
         "the wait ends with the step, after five minutes, or at a second `cancel`; the step's result is then lost",
     ),
     StepWait.TIMED_OUT: (

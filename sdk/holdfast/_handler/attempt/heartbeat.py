@@ -7,6 +7,7 @@ from holdfast._handler.attempt.phases.ending import Ending
 from holdfast._handler.attempt.phases.running import FEW_TIMERS_MAX, Running
 from holdfast._handler.attempt.phases.winding_down import WindingDown
 from holdfast._handler.steps.attempt.attempt_steps import AttemptSteps
+from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.reports.waits import StepWaits
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import MessageType, encode_frame
@@ -43,7 +44,7 @@ def _report_steps(attempt: Attempt, steps: AttemptSteps) -> None:
         return
     waits, stuck = _step_waits(attempt, steps), attempt.environment.steps.stuck
     has_progress, attempt.invocation.has_progress = attempt.invocation.has_progress, False
-    has_progress = has_progress or any(step.is_within_heartbeat_timeout for step in steps.executing)
+    has_progress = has_progress or any(map(_is_within_heartbeat_timeout, steps.executing))
     if stuck or has_progress or waits:
         message = pb.AwaitingOnMessage(
             executing_side_effects=True, note=stuck, has_progress=has_progress, step_waits=waits
@@ -53,13 +54,18 @@ def _report_steps(attempt: Attempt, steps: AttemptSteps) -> None:
         attempt.out.send_notice([EXECUTING])
 
 
+def _is_within_heartbeat_timeout(step: Step) -> bool:
+    return step.policy.heartbeat_seconds is not None and step.has_begun and not step.has_timed_out
+
+
 def _step_waits(attempt: Attempt, steps: AttemptSteps) -> list[pb.StepWait]:
-    environment, core = attempt.environment, attempt.phase.core
-    gate, sagas = attempt.journal.cancellation.gate, () if core is None else core.steps.saga_waits
+    environment, core, cancellation = attempt.environment, attempt.phase.core, attempt.journal.cancellation
+    gate, sagas = cancellation.gate, () if core is None else core.steps.saga_waits
     is_postponed = gate is not None and bool(gate.postponed)
     held = {} if steps.retries is None else steps.retries.held
-    stop = StepWait.ENDING if type(attempt.phase) is Ending else StepWait.STOPPING
-    is_stopping = attempt.journal.cancellation.stop is not None or isinstance(attempt.phase, WindingDown)
+    has_left_tasks = cancellation.stop is None and cancellation.cleanup_from > 0 and type(attempt.phase) is Running
+    stop = StepWait.ENDING if has_left_tasks or type(attempt.phase) is Ending else StepWait.STOPPING
+    is_stopping = cancellation.cleanup_from > 0 or isinstance(attempt.phase, WindingDown)
     has_threads = attempt.invocation.id in environment.steps.abandoned
     if not (steps.waits or sagas or is_postponed or held or is_stopping or has_threads):
         return []

@@ -103,7 +103,8 @@ class Cancellation(msgspec.Struct, eq=False):
     is_requested: bool = False
     """Whether the latest of them is not yet raised in the handler."""
     cleanup_from: int = 0
-    """The first completion id that was allocated after the latest of them, or 0."""
+    """The first completion id that was allocated after the latest of them, or after the handler's end has stopped
+    steps; otherwise 0."""
     merged: int = 0
     """The number of them that have only ended the wait of a `stop`."""
     late_successes: frozenset[int] = frozenset()
@@ -112,14 +113,14 @@ class Cancellation(msgspec.Struct, eq=False):
     """The digits of each ``ctx.uuid()`` that a refused step or call was passed, for the marks of their undos."""
     guard: Callable[[], None] | None = None
     """Once one has been raised, this raises again unless the running code is cleanup; see `cleanup_only`. Before that,
-    `failed_gathers` may set it."""
+    `failed_gathers` and `late_results` may set it."""
     on_handler: OnHandler | None = None
     """Set once one has been raised. Called before such an error enters the handler at an offset of some code."""
     has_refused_work: bool = False
     """Whether it has done so to code that had caught the cancellation. The handler must not succeed then."""
     _latest: pb.Notification | None = None
 
-    def set_guard(self, guard: Callable[[], None], on_handler: OnHandler | None) -> None:
+    def set_guard(self, guard: Callable[[], None] | None, on_handler: OnHandler | None) -> None:
         self.guard, self.on_handler = guard, on_handler
 
     def check_work(self) -> None:
@@ -141,6 +142,9 @@ class Cancellation(msgspec.Struct, eq=False):
 
     def set_stop(self, stop: PendingStop) -> None:
         self.stop = stop
+
+    def note_stopped_steps(self, next_completion_id: int) -> None:
+        self.cleanup_from = next_completion_id
 
     def merge(self, signal: pb.Notification) -> None:
         """Count a cancel signal that is raised as one with the requested one."""

@@ -16,7 +16,14 @@ from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, MethodT
 from typing import Any, NamedTuple
 
 from holdfast._handler.diagnostics.location import OWNERS
-from holdfast._handler.runners.control_flow import catching_lines, cleans_up, handler_lines, may_catch, raising_lines
+from holdfast._handler.runners.control_flow import (
+    catching_lines,
+    cleans_up,
+    handler_lines,
+    leads_to_cleanup,
+    may_catch,
+    raising_lines,
+)
 
 _EXITS = ("__exit__", "__aexit__")
 _GENERATOR_EXITS = ("_GeneratorContextManager.__exit__", "_AsyncGeneratorContextManager.__aexit__")
@@ -109,10 +116,20 @@ def has_cleanup_ahead(coroutine: Any) -> bool:
     return False
 
 
-def _is_own_exit(value: object) -> bool:
+def may_need_result(coroutine: Any) -> bool:
+    """Return whether the result that a coroutine awaits may decide what the program's own cleanup awaits or sends."""
+    return any(
+        leads_to_cleanup(frame.f_code, frame.f_lasti)
+        or any(_is_own_exit(each, ("__aexit__",)) for each in gc.get_referents(awaitable))
+        for awaitable, frame in _awaited_chain(coroutine)
+        if OWNERS[frame.f_code.co_filename] is not None and _package_of(frame) != "holdfast"
+    )
+
+
+def _is_own_exit(value: object, names: Sequence[str] = _EXITS) -> bool:
     """A frame's stack holds the exits of its open ``with`` blocks. Those of a semaphore or a hold undo nothing."""
     function = value.__func__ if type(value) is MethodType else value
-    if type(function) is not FunctionType or function.__name__ not in _EXITS:
+    if type(function) is not FunctionType or function.__name__ not in names:
         return False
     return OWNERS[function.__code__.co_filename] is not None or function.__module__ == "contextlib"
 

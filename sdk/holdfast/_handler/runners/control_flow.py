@@ -55,6 +55,18 @@ class _Handlers:
             if offset in self.entries:
                 yield offset
 
+    def handlers_around(self, offset: int) -> Iterator[int]:
+        while (offset := self.targets.get(offset, -1)) >= 0:
+            if offset in self.openings:
+                yield offset
+
+    def takes_cancellation(self, handler: int) -> bool:
+        """Return whether it is a ``finally`` block, or has a clause that a plain CancelledError enters."""
+        if self.openings[handler].opname == "WITH_EXCEPT_START":
+            return False
+        own = [each for each in self.instructions if self.targets.get(each.offset) == handler]
+        return not any(each.opname in _MATCHES for each in own) or any(each.argval in _CANCELLATIONS for each in own)
+
     def clauses(self, handler: int, classes: Collection[str]) -> Iterator[tuple[int, bool]]:
         """Yield the first line of each ``except`` clause, and whether it would catch one of the classes."""
         following = self.openings[handler]
@@ -165,15 +177,25 @@ def may_catch(code: CodeType, offset: int) -> bool:
 def cleans_up(code: CodeType, offset: int) -> bool:
     """Return whether a CancelledError at this wait would enter ``finally`` or ``except``. A ``with`` does not count."""
     found = _Handlers(code)
-    at = found.targets.get(offset)
-    while at is not None:
-        if at in found.openings and found.openings[at].opname != "WITH_EXCEPT_START":
-            handler = [each for each in found.instructions if found.targets.get(each.offset) == at]
-            has_classes = any(each.opname in _MATCHES for each in handler)
-            if not has_classes or any(each.argval in _CANCELLATIONS for each in handler):
-                return True
-        at = found.targets.get(at)
-    return False
+    return any(map(found.takes_cancellation, found.handlers_around(offset)))
+
+
+@lru_cache(maxsize=1_024)
+def leads_to_cleanup(code: CodeType, offset: int) -> bool:
+    """Return whether a CancelledError at this wait, or after it, may enter cleanup that awaits or sends.
+
+    An ``async with`` counts only if it is not open yet. Otherwise the frame shows what kind of exit it has."""
+    found, instructions = _Handlers(code), {each.offset: each for each in dis.Bytecode(code)}
+    start = max(at for at in instructions if at <= offset)
+    later = {each for at in _reachable([start], _edges(instructions)) for each in found.handlers_around(at)}
+    is_exit = {each for each in later if found.openings[each].opname == "WITH_EXCEPT_START"}
+    exits = is_exit.difference(found.handlers_around(offset))
+    lines = found.lines({each for each in later - is_exit if found.takes_cancellation(each)})
+    return any(
+        (each.opname == "GET_AWAITABLE" or each.argval == "send")
+        and (_line_of(each) in lines or found.targets.get(each.offset) in exits)
+        for each in found.instructions
+    )
 
 
 @lru_cache(maxsize=1_024)

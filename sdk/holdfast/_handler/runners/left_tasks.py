@@ -4,8 +4,8 @@ Most such tasks have no cleanup, and are simply dropped with the handler. If one
 others would go on working meanwhile. The handler then ends when no task cleans up any more, so one that swallows its
 cancellation delays nothing.
 
-The handler has not given their work up. So a step's success is still recorded, and a callee is cancelled only if
-the cleanup around its call waits for something, such as a step that releases a lock.
+The handler has not given their work up. So a step's success still counts (see `late_results`), and a callee is
+cancelled only if the cleanup around its call waits for something, such as a step that releases a lock.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 
 from holdfast._handler.runners.awaited_work import awaits_step_or_call, is_cleaning_up
 from holdfast._handler.runners.cleanup_code import cleanup_under_way, has_cleanup_ahead
+from holdfast._handler.runners.late_results import LateResults, Reach
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.shields import LiveTasks, keep_awaited
@@ -35,6 +36,7 @@ class LeftTasks:
         self._last_serial = loop.newest_serial
         """Later tasks are neither cancelled nor awaited, since a task may start its own successor when it ends."""
         self._cancelled: set[int] = set()  # the serials of tasks
+        self._results: LateResults | None = None
         self._under_way: dict[int, FrameType] = {}  # the cleanup that had begun, by the serial of its task
         for serial, task in loop.live_tasks().items():
             task.add_done_callback(self._report_failure)
@@ -47,13 +49,32 @@ class LeftTasks:
         """Cancel what is due now, and return whether the handler may end. Call it again after each notification.
 
         A task is left to its creator as long as that lives, whose cleanup may need it."""
-        while not self._loop.paused:
-            tasks = {serial: task for serial, task in self._loop.live_tasks().items() if serial <= self._last_serial}
-            due = [task for task in tasks.values() if task.creator not in tasks and not self._is_spared(task)]
-            if not due:
+        loop = self._loop
+        if self._results is not None and loop.is_held:
+            self._results.end_wait_if_due()
+        while not (loop.paused or loop.is_held):
+            tasks, busy = self._tasks()
+            orphans = (task for task in tasks.values() if task.creator not in tasks and task.serial not in busy)
+            if not (due := [task for task in orphans if not self._is_spared(task)]):
                 return not any(map(is_cleaning_up, tasks.values()))
-            self._cancel(due, tasks)
+            if self._may_wait and (reach := Reach.of(loop, due)).needs_results:
+                self._results = self._results or LateResults(loop)
+                self._results.begin_wait(reach)
+            else:
+                self._cancel(due, tasks)
         return False
+
+    def _tasks(self) -> tuple[LiveTasks, set[int]]:
+        """Return the live tasks that count as left, and the serials of those that a late result has led to cleanup."""
+        live, stopped = self._loop.live_tasks(), () if self._results is None else self._results.stopped
+        tasks = {serial: task for serial, task in live.items() if serial <= self._last_serial or serial in stopped}
+        return tasks, set() if self._results is None else self._results.in_cleanup(tasks)
+
+    @property
+    def _may_wait(self) -> bool:
+        """A cancellation that is being passed on has a wait of its own, and a second one ends all waits."""
+        cancellation = self._loop.invocation.cancellation
+        return cancellation.stop is None and not cancellation.is_requested and cancellation.delivered < 2
 
     def _is_spared(self, task: DurableTask[Any]) -> bool:
         """A task is cancelled once, also by its creator, and only after the work of the cleanup that it was in."""
@@ -83,9 +104,11 @@ class LeftTasks:
 
 
 def has_cleanup(loop: InvocationLoop) -> bool:
-    """Return whether a live task is cleaning up, or would do so if it were cancelled."""
+    """Return whether a live task is cleaning up, or would do so if it were cancelled, now or after its step."""
     generators = set[Any]() if loop.cleanups is None else loop.cleanups.tasks_with_generators()
-    return any(task in generators or has_cleanup_ahead(task.get_coro()) for task in loop.live_tasks().values())
+    tasks = loop.live_tasks().values()
+    is_ahead = any(task in generators or has_cleanup_ahead(task.get_coro()) for task in tasks)
+    return is_ahead or Reach.of(loop, tasks).needs_results
 
 
 def has_unawaited_step(loop: InvocationLoop) -> bool:

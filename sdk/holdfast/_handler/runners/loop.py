@@ -121,6 +121,8 @@ class InvocationLoop(CustomLoop):
         """The invocation that owns this loop, for log records."""
         self.paused = False
         """While this is set, no callbacks run. They run later in the same order."""
+        self.is_held = False
+        """Likewise, but notifications are still delivered, and the handler counts as blocked; see `late_results`."""
         self.ready: deque[_Handle] = deque()
         self.last_number = 0
         """The number of the latest task or future. They are numbered in program order."""
@@ -195,6 +197,8 @@ class InvocationLoop(CustomLoop):
         a task in a variable. That cycle would delay freeing the handler's memory, and reporting an unretrieved error,
         until the next garbage collection.
         """
+        if self.is_held:
+            return
         ready, left, deadline = self.ready, CALLBACKS_PER_CLOCK_CHECK, 0.0
         while ready and not self.paused:
             handle = ready.popleft()
@@ -354,10 +358,10 @@ class InvocationLoop(CustomLoop):
             raise TypeError(f"a coroutine was expected, got {coro!r}")
         self.last_number = number = self.last_number + 1
         steps: Any = TaskCoroutine(coro, coro.send, coro.throw)
-        is_own_context = context is None
+        is_own_context, group = context is None, creating_group(creator)
         if context is None:
             context = copy_context()
-            if (group := creating_group(creator)) is not None and self.invocation.rules >= GIVING_UP_RULES:
+            if group is not None and self.invocation.rules >= GIVING_UP_RULES:
                 context.run(TASK_GROUPS.set, (*TASK_GROUPS.get(), ref(group)))
         if self._closed:
             options = {}  # An eager task would run. This one is unwound before its first line.
@@ -365,6 +369,8 @@ class InvocationLoop(CustomLoop):
             steps, loop=self, name=str(name) if name else f"task-{number}", context=context, **options
         )
         task.number = task.serial = number
+        if group is not None:
+            task.is_of_group = True
         if is_ensured and creator.f_back is not None and creator.f_back.f_code is asyncio.gather.__code__:
             task.is_of_gather = True
         parent = asyncio.current_task(self) or self._main

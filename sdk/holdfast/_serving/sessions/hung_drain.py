@@ -10,6 +10,7 @@ from collections.abc import Collection
 
 from holdfast._handler.attempt.attempt import SHUTTING_DOWN, Attempt
 from holdfast._handler.attempt.phases.ending import Ending
+from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast._handler.steps.process.hard_limit import HardLimit
 from holdfast._handler.steps.process.left_behind import close_without_threads
@@ -30,7 +31,7 @@ class HungDrain:
         for step in steps.detached.running_steps():
             # The handler of a cancelled step continues elsewhere now, unless another step waits for that one.
             if limit.is_hung(step) and step.is_settled and not step.is_last_attempt and not step.has_timed_out:
-                step.give_up_thread()
+                _give_up_thread(step)
         attempts = [attempt for session in self._sessions for attempt in session]
         may_threads_end = any(job not in limit.hung for job in steps.abandoned.threads)
         if may_threads_end or steps.detached.awaits_adoption:
@@ -63,7 +64,15 @@ def _release(attempts: list[Attempt], limit: HardLimit) -> None:
     running = (step for attempt in attempts for step in attempt.running_steps)
     if timed_out := [step for step in running if limit.is_hung(step) and step.has_timed_out]:
         for step in timed_out:
-            step.give_up_thread()
+            _give_up_thread(step)
     else:
         for attempt in attempts:
             attempt.hand_back(SHUTTING_DOWN)
+
+
+def _give_up_thread(step: Step) -> None:
+    """Let the attempt go on without the thread of a step that has timed out, or that the handler has given up."""
+    if step.execution is not None and step.has_timed_out:
+        step.execution.end_thread_wait()
+    elif step.holder is not None:
+        step.holder.drop_running([step])

@@ -38,7 +38,7 @@ def continue_earlier_steps(attempt: Attempt, core: Core, outcome: Outcome | None
             detached = [step for step in detached if step.completion_id in issued]
         adoption = attempt.create_steps().create_adoption()
         issuer.new_steps = adoption.match(invocation, detached, issuer.new_steps, _may_differ(core))
-    if journal.cancellation.delivered and not (attempt.works_for_saga or invocation.is_job):
+    if journal.cancellation.cleanup_from and not (attempt.works_for_saga or invocation.is_job):
         _warn_of_lost_outcomes(issuer.new_steps, recorded)
     if recorded:
         issuer.new_steps = attempt.create_steps().create_retries().continue_back_offs(issuer.new_steps, recorded)

@@ -184,7 +184,7 @@ class Running(Loaded):
         retries = None
         if attempt.steps is not None:
             # An epilogue, which runs once there is an outcome, lets steps end.
-            if journal.cancellation.delivered and runner.outcome is None:
+            if journal.cancellation.cleanup_from and runner.outcome is None:
                 attempt.steps.stops.interrupt(journal.cancellation.cleanup_from, issuer.new_steps)
             retries = attempt.steps.retries
         left = None if journal.completions.left is None else self._follow_left_steps()

@@ -124,7 +124,7 @@ def _with_details(proposal: bytes, step: Step, stacktrace: str, frame_bytes_max:
     message = pb.StepDetails(
         details=() if notes is None else notes.details.values(),
         stacktrace=stacktrace,
-        used_own_reference=step.has_used_reference,
+        used_own_reference=step.origin is not None and step.origin.has_used_reference,
     )
     if message.ByteSize() > STEP_DETAILS_BYTES_MAX:
         message.stacktrace = ""

@@ -21,13 +21,13 @@ logger = SdkLogger()
 class StopRequests:
     """Created when the attempt first stops a step."""
 
-    __slots__ = ("_cleanup", "_executor", "_limit", "_owner", "_steps")
+    __slots__ = ("_cleanup", "_executor", "_limits", "_owner", "_steps")
 
     def __init__(self, steps: StepSet, owner: StepOwner, executor: StepExecutor) -> None:
         self._steps = steps
         self._owner = owner
         self._executor = executor
-        self._limit: TimeLimit | None = None  # of a cancellation's wait
+        self._limits: dict[int, TimeLimit] = {}  # by the completion id of the step that waits
         self._cleanup: set[Step] = set()
 
     def interrupt(self, cancelled_from: int, issued: list[Step]) -> None:
@@ -52,14 +52,16 @@ class StopRequests:
                 step.follow(numbers)
 
     def limit_wait(self, follower: Step, on_passed: Callable[[], None]) -> None:
-        """Let the step in which a cancellation waits begin in time, even if the others have not ended."""
+        """Let the step that waits for the stopped ones begin in time, even if those have not ended."""
 
         def stop_waiting() -> None:
             self._leave(step for step in self._running() if step.completion_id in follower.after)
             on_passed()
 
-        if self._limit is None:
-            self._limit = TimeLimit(self._executor.loop, self._executor.stop_seconds, stop_waiting)
+        if follower.completion_id not in self._limits:
+            self._limits[follower.completion_id] = TimeLimit(
+                self._executor.loop, self._executor.stop_seconds, stop_waiting
+            )
 
     def spare_cleanup(self, steps: Iterable[Step]) -> None:
         """Exempt from `ask_all` those of the steps that a task awaits as cleanup, as the handler ends."""
@@ -93,8 +95,8 @@ class StopRequests:
         return sorted(running, key=attrgetter("completion_id"))
 
     def close(self) -> None:
-        if self._limit is not None:
-            self._limit.cancel()
+        for limit in self._limits.values():
+            limit.cancel()
 
 
 def _must_finish(step: Step) -> bool:

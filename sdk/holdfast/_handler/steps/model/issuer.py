@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, cast
 
@@ -25,6 +25,7 @@ from holdfast._handler.journal import commands
 from holdfast._handler.journal.draws import has_shifted, may_have_shifted
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import ARGUMENT_RULES, PLACEHOLDER_RULES
+from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.framework_runs import FRAMEWORK_RUN
 from holdfast._handler.runners.handling import present_handling
@@ -36,7 +37,7 @@ from holdfast._handler.steps.model.references import StepOrigin, recorded_task, 
 from holdfast._handler.steps.model.step import DEFAULT_POLICY, Step, StepKind, kind_of, refusing
 from holdfast._handler.steps.results.exceptions import rebuild_terminal_error
 from holdfast.context import Future, StepOptions
-from holdfast.errors import TerminalError, UsageError
+from holdfast.errors import AttemptStopped, TerminalError, UsageError
 from holdfast.retry_policy import RetryPolicy
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import protocol_pb2 as pb
@@ -218,13 +219,21 @@ class StepIssuer(msgspec.Struct, eq=False):
         """Issue a step that does nothing. It ends when none of the steps in ``after`` runs any more."""
         return self.start({"name": name}, _no_op, (), {}, after)
 
-    def start_stop_wait(self, function: Callable[[], Any], after: frozenset[int]) -> DurableFuture[None]:
-        """Issue the step in which a cancellation waits. Unlike the others, it waits only for a limited time."""
+    def start_stop_wait(self, function: Callable[[], Any], after: frozenset[int]) -> DurableFuture[None] | None:
+        """Issue the step that waits for those that were asked to stop. Unlike the others, it waits for a limited time.
+
+        Return None if the journal refuses it. That keeps the reason, and the attempt ends with it."""
+        journal = self._journal
         # The function holds a time of this process, which must not become the mark of the command.
-        future = self.start({"name": RUNNING_STEPS_WAIT, "identity": ""}, function, (), {}, after)
+        options: StepOptions = {"name": RUNNING_STEPS_WAIT, "identity": ""}
+        try:
+            future = cast("DurableFuture[None]", Context().run(self.start, options, function, (), {}, after))
+        except AttemptStopped:
+            return None
         if self.new_steps and self.new_steps[-1].future is future:
             self.new_steps[-1].limit_wait()
-        return cast("DurableFuture[None]", future)
+        journal.completions.wait(future.step_id, WatchedWaiter(future, lambda _: None, awaited=True))
+        return future
 
     def abandon(self, steps: Iterable[int]) -> Future[None] | None:
         """Cancel those of ``steps`` that have no result yet.

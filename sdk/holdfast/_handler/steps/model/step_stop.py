@@ -24,18 +24,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import Context
-from functools import partial
 from typing import Any, TypeVar
 
 from holdfast._calls.wire import Decode, from_failure
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.steps.model.at_most_once import is_unknown
-from holdfast._handler.steps.model.issuer import StepIssuer
 from holdfast._handler.steps.model.wait_table import STOP_SECONDS
 from holdfast.errors import AttemptStopped
 from holdfast_proto import protocol_pb2 as pb
@@ -44,6 +40,7 @@ from holdfast_proto.journal.journal_commands import CANCELLED_CALLS_WAIT
 
 T = TypeVar("T")
 _Notification = pb.Notification | tuple[int, Any]
+_Wait = Callable[[frozenset[int]], object]
 
 
 class StepStop:
@@ -64,10 +61,10 @@ class StepStop:
         self._refused_calls: list[DurableFuture[Any]] = []
         self._spared: list[DurableFuture[Any]] = []
 
-    def begin(self, issuer: StepIssuer, clock: HandlerClock, wait: Callable[[frozenset[int]], Any]) -> bool:
+    def begin(self, clock: HandlerClock, wait: _Wait) -> bool:
         """Stop the open steps and calls that are no cleanup, and return whether the handler still wants any at all.
 
-        ``wait`` is the function of the SDK's step."""
+        ``wait`` issues the SDK's step."""
         journal, is_shielded = self._journal, self._runner.shield_test()
         waiters: dict[int, Any] = journal.completions.waiters
         self._shielded = {number for number, waiter in waiters.items() if is_shielded(waiter)}
@@ -94,19 +91,16 @@ class StepStop:
         journal.cancellation.set_stop(self)
         for call in calls.values():
             self._calls.cancel(call)
-        self._issue_waits(issuer, clock, partial(wait, frozenset(steps)), frozenset(steps))
+        self._issue_waits(clock, wait, frozenset(steps))
         return True
 
-    def _issue_waits(
-        self, issuer: StepIssuer, clock: HandlerClock, function: Callable[[], Any], steps: frozenset[int]
-    ) -> None:
+    def _issue_waits(self, clock: HandlerClock, wait: _Wait, steps: frozenset[int]) -> None:
         journal, owner = self._journal, self._journal.owner
         journal.enter()
         with suppress(AttemptStopped):  # The journal keeps the reason, and the attempt ends with it.
             if steps:
                 self._wait_step = journal.last_completion_id + 1
-                ended = Context().run(issuer.start_stop_wait, function, steps)
-                journal.completions.wait(self._wait_step, WatchedWaiter(ended, lambda _: None, awaited=True))
+                wait(steps)
             if self._call_wait.running:
                 clock.start_limit(int(STOP_SECONDS * 1000), self._call_wait, CANCELLED_CALLS_WAIT)
         if not owner:

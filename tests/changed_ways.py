@@ -134,7 +134,8 @@ def _is_exception(kind, change):
     if kind == "failure":  # It ignores the input, or takes the whole body.
         return any(re.fullmatch(r"(\w+(: dict|: bytes)?(=\w+)?)?", each) for each in (change.old, change.new))
     if kind == "state":  # It has no declaration, so a computed field looks like a renamed one.
-        return bool(re.search("bytes|reordered|computed_field", change.name))
+        # A model's bytes are the text that they spell, and the value of a TypedDict names no class.
+        return bool(re.search("(model|typed_dict)_text_to_bytes|computed_field", change.name))
     return kind in MESSAGES and change.name.startswith("typed_dict")  # Its value is a dict, which names no class.
 
 

@@ -29,6 +29,7 @@ from holdfast._values.changes import SCALARS, LossyValue, cached_by_class, check
 from holdfast._values.dates import SCHEMA_FORMATS, standard_date_class
 from holdfast._values.hints import is_exact_hint
 from holdfast._values.json import JSON, OCTETS, check_finite, format_type, hoist_definitions
+from holdfast._values.layouts import with_layout
 from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.nested_bytes import BINARY, holds_bytes
 from holdfast._values.notes import Remarks, noted, remarked
@@ -289,7 +290,9 @@ class _OwnClassSerde(JsonSerde[Any]):
         if MODE.get().refuses_losses:
             check_own_fields(value, serde_if_any, write_part)
         data = noted(value, _marked(value, data))
-        return remarked(data, Remarks(has_subclass=True)) if self._is_message and holds_subclass(value) else data
+        if not self._is_message:
+            return with_layout(data, value)
+        return remarked(data, Remarks(has_subclass=True)) if holds_subclass(value) else data
 
 
 def loss_in_own_fields(value: Any) -> str:

@@ -62,6 +62,8 @@ class Remarks(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Why a reader would not get the value back. Only what must not be refused is written with a loss."""
     declared: str = ""
     """The name of the type under which that happens. If this is empty, it happens under any type with a class."""
+    layout: str = ""
+    """What the JSON of its objects does not show of their classes; see `layouts`."""
 
 
 class _Members(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -95,6 +97,12 @@ def remarked(data: bytes, remarks: Remarks) -> bytes:
     if not data.endswith(NOTE_ENDINGS):
         return _with(data, _Members(remarks=remarks))
     return _with(without_note(data) + mark_of(data), _with_remarks(_note_in(data), remarks))
+
+
+def remarks_in(data: bytes) -> Remarks:
+    """Return the remarks of JSON that a serde has read."""
+    note = _note_in(data) if data.endswith(NOTE_ENDINGS) else None
+    return note.remarks if isinstance(note, _Members) and note.remarks is not None else Remarks()
 
 
 def _with_remarks(note: _Note, remarks: Remarks) -> _Members:

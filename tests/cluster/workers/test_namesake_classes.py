@@ -12,7 +12,7 @@ from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
 from holdfast._serving.worker import named_types as declaring
 from holdfast._values.type_names import is_full_name
 from holdfast.serde import serde_for
-from holdfast_partition_processor.catalog.newer_fields import _added, declared_types
+from holdfast_partition_processor.catalog.newer_fields import _added, _Types, declared_types
 from holdfast_proto import endpoint_pb2 as ep
 
 IMPORTS = """
@@ -59,7 +59,7 @@ def release(monkeypatch):
 
 def lacked(new, old):
     """Return the fields of which a node tells the old version."""
-    found = _added(*({("", "", False): declared_types(each)} for each in (old, new)))
+    found = _added(*(_Types({("", "", False): declared_types(each)}, {}, None) for each in (old, new)))
     return [ep.NewerField(type=kind, name=name, default=default) for kind, name, default in found]
 
 

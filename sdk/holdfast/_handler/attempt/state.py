@@ -44,7 +44,7 @@ class StateSnapshot(NamedTuple):
 class State:
     """The attempt's cache of its object's state, which issues the state commands."""
 
-    __slots__ = ("_clock", "_journal", "expires_at_ms", "fetcher", "partial", "read_types", "values")
+    __slots__ = ("_clock", "_journal", "expires_at_ms", "fetcher", "narrowed", "partial", "read_types", "values")
 
     def __init__(
         self,
@@ -62,6 +62,8 @@ class State:
         self._clock = clock
         self.read_types: dict[str, Any] = {}
         """By name, the type with which the handler has last read a value, unless it has cleared it since."""
+        self.narrowed: dict[str, bytes] = {}
+        """By name, each value from which a read has dropped members, since `values` lacks those of lazy reads."""
         self.expires_at_ms: dict[bytes, int] = {}
         """For each value with a time to live, the earliest time on the node's clock at which it may be gone."""
 
@@ -133,7 +135,7 @@ class State:
 
     def clear_all(self) -> None:
         self._journal.command(MessageType.CLEAR_ALL_STATE, pb.ClearAllStateCommandMessage())
-        self.values, self.expires_at_ms, self.read_types = {}, {}, {}
+        self.values, self.expires_at_ms, self.read_types, self.narrowed = {}, {}, {}, {}
         self.partial = False
 
     def _merge_pages(self) -> bool:

@@ -12,18 +12,22 @@ from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import Invocation, outside_replay
 from holdfast._handler.attempt.newer_fields import ForeignValue, must_wait, wait_for_fields
 from holdfast._handler.attempt.received import TYPED_SERDES, stable
+from holdfast._handler.attempt.state import State
 from holdfast._handler.journal.journal import Journal
+from holdfast._handler.journal.mistakes import write_value
 from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, READING_RULES
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import cached_by_class
 from holdfast._values.factories import fields_of, readable_classes
 from holdfast._values.fields import unread_members
+from holdfast._values.layouts import array_fields, has_read_text_as_bytes, may_have_layout, with_layout
 from holdfast._values.notes import for_reader
 from holdfast._values.unions import choices_of, with_text_marked
 from holdfast.errors import InvalidValue
 from holdfast.serde import BytesSerde, Serde, as_serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.values.notes import BASE64_MARK
+from holdfast_proto.values.schemas import AS_TEXT
 
 logger = SdkLogger()
 WARNED_FIELDS_MAX = 1_000
@@ -61,7 +65,9 @@ def state_reader(type_or_serde: Any, rules: int) -> Serde[Any]:
     )
 
 
-def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any) -> wire.Decode[Any]:
+def state_decoder(
+    journal: Journal, invocation: Invocation, state: State, name: str, type_or_serde: Any, default: Any
+) -> wire.Decode[Any]:
     """Return the decoder for ``ctx.get``. It yields ``default`` for a stored None that the type does not allow."""
     what, has_fields = f"state {name!r}", False
     if type(type_or_serde) is type and type_or_serde in _SCALAR_SERDES:
@@ -81,9 +87,14 @@ def state_decoder(journal: Journal, name: str, type_or_serde: Any, default: Any)
                 return default
             raise _misfit(journal, error) from error.__cause__
         if has_fields:
-            _warn_of_lost_fields(what, serde, content, value)
+            if invocation.newer_fields and serde is not type_or_serde:  # What a serde has written has no layout.
+                _wait_for_text(journal, invocation, content, value)
+            if _warn_of_lost_fields(what, serde, content, value):
+                state.narrowed[name] = content
         return value
 
+    if has_fields:
+        decode.serde = serde  # type: ignore[attr-defined]  # see `newer_fields.checking_fields`
     return decode
 
 
@@ -97,9 +108,29 @@ def read_item(
         raise _misfit(journal, error) from error.__cause__
     if _may_lose_fields(serde):
         if invocation.newer_fields and journal.rules >= FIT_RULES:
-            wait_for_fields(journal, invocation.newer_fields, content, item)
+            wait_for_fields(journal, invocation.newer_fields, content, item, serde)
+            _wait_for_text(journal, invocation, content, item)
         _warn_of_lost_fields(what, serde, content, item)
     return item
+
+
+def write_items(journal: Journal, what: str, serde: Serde[Any], items: list[Any]) -> list[bytes]:
+    """Return the bytes of the items of a list. Raises as `write_value` does."""
+    values = [write_value(journal, serde, item, what) for item in items]
+    return list(map(with_layout, values, items)) if serde.__class__ in TYPED_SERDES and _has_layouts(serde) else values
+
+
+@cached_by_class
+def _has_layouts(serde: Any) -> bool:
+    return serde.type_hint is Any or may_have_layout(serde.type_hint)
+
+
+def _wait_for_text(journal: Journal, invocation: Invocation, content: bytes, value: Any) -> None:
+    """End the attempt if a field that has text in another version was stored so, and this code has decoded it."""
+    for field in invocation.newer_fields if journal.rules >= FIT_RULES else ():
+        if field.name.startswith(AS_TEXT) and has_read_text_as_bytes(content, value, field.type, field.name[1:]):
+            problem = f"a value has the field `{field.name[1:]}` of {field.type} as text, which this version would read"
+            raise must_wait(journal, ForeignValue(f"{problem} as bytes. It waits for a release that has text there"))
 
 
 def _misfit(journal: Journal, error: InvalidValue) -> InvalidValue:
@@ -111,19 +142,21 @@ def _may_lose_fields(serde: Serde[Any]) -> bool:
     return serde.__class__ in TYPED_SERDES and _has_fields(serde)
 
 
-def _warn_of_lost_fields(what: str, serde: Serde[Any], content: bytes, value: Any) -> None:
-    """Warn once about each field that the stored ``content`` has, and the ``value`` that was read from it lacks.
+def _warn_of_lost_fields(what: str, serde: Serde[Any], content: bytes, value: Any) -> bool:
+    """Warn once about each field that ``value`` lacks of the stored ``content``, and return whether there is any.
 
     That is no reason to wait: a narrower class may read a webhook's payload on purpose."""
-    for field in unread_members(content, value):
+    for field in (fields := unread_members(content, value)):
         _warn(what, type_name(serde), field)
+    return bool(fields)
 
 
 @cached_by_class
 def _has_fields(serde: Any) -> bool:
     """A TypedDict has required keys, whichever module has defined it."""
     return any(
-        fields_of(kind) or hasattr(kind, "__required_keys__") for kind in readable_classes(serde.type_hint, set())
+        fields_of(kind) or array_fields(kind) or hasattr(kind, "__required_keys__")
+        for kind in readable_classes(serde.type_hint, set())
     )
 
 

@@ -64,7 +64,7 @@ def _checked(journal: Journal, state: State, name: str, value: Any, content: byt
     check_classes(reader, value, read)
     if reader.kept:
         check_kept(Kept.KEYS, hint, value, content, lambda _: read)
-    if stored := state.values.get(state_key(name)):
+    if stored := state.values.get(state_key(name), state.narrowed.get(name)):
         check_stored_subclasses(reader, stored, content)
     return content
 

@@ -14,10 +14,9 @@ from holdfast._calls import wire
 from holdfast._handler.attempt.core import Operations
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.state import state_key
-from holdfast._handler.attempt.state_values import read_item
+from holdfast._handler.attempt.state_values import read_item, write_items
 from holdfast._handler.journal.errors import ProtocolError
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.mistakes import write_value
 from holdfast._handler.journal.rules import LARGE_VALUE_RULES
 from holdfast._handler.journal.size import UNMEASURED_BYTES_MAX
 from holdfast._handler.runners.runner import Runner, spare_read
@@ -83,7 +82,7 @@ class DurableList(StateList[Any], Operations):
     def _append(self, method: str, items: Iterable[Any], may_differ: bool) -> None:
         self._check_writes(f"a list's {method}")
         items = list(items)
-        values = [write_value(self._journal, self._serde, item, self._what) for item in items]
+        values = write_items(self._journal, self._what, self._serde, items)
         # An oversized item is refused before any other is appended, and before a replay takes a later entry for it.
         if (may_differ and len(values) == 1) or (len(values) > 1 and self._journal.rules >= LARGE_VALUE_RULES):
             for value in values:

@@ -26,6 +26,7 @@ from holdfast._running import DESTINATION
 from holdfast._values.mode import MODE
 from holdfast.handler import HandlerType
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.values.schemas import WHOLE_CLASS
 
 _SERVICE = HandlerType.SERVICE  # Looking up an enum member costs as much as a function call.
 
@@ -61,7 +62,9 @@ class Ready(Loaded):
         newer_fields = opening.newer_fields
         if (lost := opening.lost_fields) or newer_fields:
             invocation.newer_fields = [
-                each for each in (*newer_fields, *lost) if not (each.until_ms or each.is_retired)
+                each
+                for each in (*newer_fields, *lost)
+                if not each.until_ms and (not each.is_retired or each.name.startswith(WHOLE_CLASS))
             ]
             journal.allow_lacked_fields(invocation.newer_fields)
             invocation.retired_fields = frozenset((each.type, each.name) for each in lost if each.is_retired)

@@ -27,6 +27,7 @@ from holdfast._values.classes.declared import has_lost_class, is_instance, why_u
 from holdfast._values.classes.last_resort import NotReplaceable, serialize_with_placeholders
 from holdfast._values.classes.results import CLASSES_MARK, ClassSerde
 from holdfast._values.json import format_type
+from holdfast._values.layouts import may_have_layout, with_layout
 from holdfast._values.mode import MODE, Mode, in_mode
 from holdfast._values.open_types import WARNINGS_MAX, Kept, kept_by, result_of
 from holdfast._values.unset_fields import serialize_with_unset
@@ -168,7 +169,12 @@ class ResultFormat:
             may_be_marked = content and content[0] == _MARK_START  # This spares a plain result two calls.
             return wire.read_value(self.serde_of(content) if may_be_marked else self._serde, content, what)
 
+        decode.serde = self._serde  # type: ignore[attr-defined]  # see `newer_fields.checking_fields`
         return decode
+
+    @cached_property
+    def _has_layouts(self) -> bool:
+        return hasattr(self._serde, "reads_models") and may_have_layout(self._hint)  # Only a JSON serde reads notes.
 
     @cached_property
     def _subclass_listers(self) -> list[Any]:
@@ -188,6 +194,8 @@ class ResultFormat:
                 content = serialize_with_unset(serde, value) if self._reads_models else serde.serialize(value)
             finally:
                 MODE.reset(token)
+            if self._has_layouts:
+                content = with_layout(content, value)
         if len(content) > bytes_max:
             raise Oversized(len(content), bytes_max)
         try:

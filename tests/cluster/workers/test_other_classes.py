@@ -1,0 +1,71 @@
+"""State waits if a version would read it as another class, or its text as bytes. No signature names these classes."""
+
+import asyncio
+from dataclasses import make_dataclass
+
+import pytest
+
+from holdfast import Client, ObjectContext, VirtualObject
+from tests.cluster.workers.helpers import command, soon, worker
+from tests.cluster.workers.test_newer_fields import node  # noqa: F401 - a fixture
+
+pytestmark = pytest.mark.discards_work
+
+Card, Voucher = make_dataclass("Card", [("number", str)]), make_dataclass("Voucher", [("cents", int)])
+Credit = make_dataclass("Credit", [("cents", int), ("reason", str)])
+Text, Binary = (make_dataclass("Scan", [("data", each)]) for each in (str, bytes))
+
+
+def box(name, kind, write):
+    service = VirtualObject(name)
+
+    @service.handler
+    async def keep(ctx: ObjectContext) -> None:
+        ctx.set("value", write())
+        ctx.state_list("values", kind).append(write())
+
+    @service.handler
+    async def show(ctx: ObjectContext, is_list: bool) -> str:
+        return repr((await ctx.state_list("values", kind).read())[0] if is_list else await ctx.get("value", kind))
+
+    return service
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "old_value", "new", "new_value", "reason"),
+    [
+        ("union", Card | Voucher, Voucher(1), Card | Voucher | Credit, Credit(5, "late"), "the class Credit"),
+        ("scan", Binary, Binary(b"tea"), Text, Text("YWJj"), "`data` of Scan as text"),
+    ],
+)
+async def test_state_of_a_release_waits_after_its_rollback(node, name, old, old_value, new, new_value, reason):  # noqa: F811
+    async with (
+        worker(node, f"{name}-1", box(name, old, lambda: old_value)),
+        Client(node.address) as client,
+        asyncio.timeout(120),
+    ):
+        await client.call_by_name(name, "keep", key="old")
+        async with worker(node, f"{name}-2", box(name, new, lambda: new_value)):
+            for key in ("value", "list"):
+                await client.call_by_name(name, "keep", key=key)
+            await command(node, "workers", "rollback", f"{name}-1")
+            sends = [await client.send_by_name(name, "show", key == "list", key=key) for key in ("value", "list")]
+            for each in sends:
+                await soon(lambda id=each.id: reason in node.done("invocations", "why", id), "it waits")
+            for is_list in (False, True):
+                assert await client.call_by_name(name, "show", is_list, key="old") == repr(old_value)
+            await command(node, "workers", "promote", f"{name}-2")
+            assert [await each.result() for each in sends] == [repr(new_value)] * 2
+
+
+async def test_text_waits_on_a_release_that_has_bytes_in_its_place(node):  # noqa: F811
+    async with Client(node.address) as client, asyncio.timeout(120):
+        async with worker(node, "later-1", box("later", Text, lambda: Text("YWJj"))):
+            await client.call_by_name("later", "keep", key="text")
+        async with worker(node, "later-2", box("later", Binary, lambda: Binary(b"tea"))):
+            await client.call_by_name("later", "keep", key="bytes")
+            assert await client.call_by_name("later", "show", False, key="bytes") == repr(Binary(b"tea"))
+            sent = await client.send_by_name("later", "show", False, key="text")
+            await soon(lambda: "`data` of Scan as text" in node.done("invocations", "why", sent.id), "it waits")
+        async with worker(node, "later-3", box("later", Text, lambda: Text(""))):
+            assert await sent.result() == repr(Text("YWJj"))

@@ -16,7 +16,7 @@ import zlib
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, MutableMapping
 from contextlib import suppress
-from datetime import date, datetime, time
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from itertools import repeat
 from operator import attrgetter, itemgetter
@@ -46,6 +46,7 @@ _WITHOUT_NOTE = SCALARS - TEXT
 """A reader may take a string for a datetime, which must not get the zone of its neighbours."""
 _SETS = (set, frozenset)
 _ZONED = (datetime, time)
+_ROUNDING_MAX = timedelta(seconds=30)
 _tzinfo = attrgetter("tzinfo")
 _ByKey = str | tuple[tuple[str, str], ...]
 """What all keys of a dict have in common, or else the text of each key with what it has."""
@@ -203,7 +204,12 @@ def _are_alike(members: Collection[Any], owners: tuple[Any, ...]) -> bool:
     kind = kinds.pop()
     if kind in _ZONED:
         zones = list(map(_tzinfo, members))
-        return len(set(map(id, zones))) == 1 or not any(issubclass(each, ZoneInfo) for each in set(map(type, zones)))
+        if len(set(map(id, zones))) == 1:
+            return True
+        classes = set(map(type, zones))
+        if classes <= {timezone, type(None)}:
+            return not any(map(_name_of, set(zones)))
+        return not any(issubclass(each, ZoneInfo | timezone) for each in classes)
     if not (names := inexact_fields(kind)) or kind in owners or hasattr(kind, "_sa_class_manager"):
         return False
     columns = (list(map(getattr, members, repeat(name), repeat(None))) for name in names)
@@ -223,7 +229,15 @@ def _note_of_set(value: Any, outer: set[int]) -> _Note:
 
 
 def _zone_of(value: Any) -> str:
-    return (value.tzinfo.key or "") if isinstance(value, _ZONED) and isinstance(value.tzinfo, ZoneInfo) else ""
+    return _name_of(value.tzinfo) if isinstance(value, _ZONED) else ""
+
+
+def _name_of(zone: Any) -> str:
+    """A fixed offset is named by its seconds if JSON would round it to minutes."""
+    if zone.__class__ is timezone:
+        seconds = zone.utcoffset(None).total_seconds()
+        return f"{seconds:+}" if seconds % 60 else ""
+    return (zone.key or "") if isinstance(zone, ZoneInfo) else ""
 
 
 def _by_text(members: Iterable[Any]) -> Iterator[tuple[str, Any]]:
@@ -252,7 +266,7 @@ def _need_no_notes(members: Collection[Any]) -> bool:
     for member in members:
         kind = member.__class__
         if kind is datetime:
-            if isinstance(member.tzinfo, ZoneInfo):
+            if (zone := member.tzinfo) is not None and zone is not UTC and _name_of(zone):
                 return False
         elif kind not in SCALARS and not (is_plain_json(member, BUILTINS) if kind in BUILTINS else _is_exact(kind)):
             return False
@@ -402,16 +416,17 @@ def _has_keys(note: _Note) -> bool:
 def _in_zone(value: datetime | time, name: str) -> datetime | time:
     """Keep the offset alone if the zone gives another: its rules have changed, or a validator has moved the time.
 
-    A time has an offset only in a zone that never changes it."""
+    A time has an offset only in a zone that never changes it. JSON rounds that of a local mean time to minutes."""
     if isinstance(value.tzinfo, ZoneInfo):
         return value
     try:
-        zone = ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError, OSError):  # The instant is still right.
+        zone = timezone(timedelta(seconds=float(name))) if name.startswith(("+", "-")) else ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError, OverflowError):  # The instant is still right.
         return value
     offset = value.utcoffset()
     for fold in (0, 1):
-        if (candidate := value.replace(tzinfo=zone, fold=fold)).utcoffset() == offset:
+        own = (candidate := value.replace(tzinfo=zone, fold=fold)).utcoffset()
+        if own == offset or (own is not None and offset is not None and abs(own - offset) <= _ROUNDING_MAX):
             return candidate
     return value
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, field, make_dataclass
-from datetime import date, datetime
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from typing import Any, TypeVar
@@ -621,3 +621,16 @@ async def test_job_succeeds_with_a_result_that_raises_only_if_it_is_used(engine)
 async def test_result_of_an_unannotated_task_that_is_no_json_can_be_passed_on(engine):
     bodies.append(lambda ctx: asyncio.gather(ctx.call(notify), ctx.call(notify)))
     assert await engine.call(relay["k"], len(bodies) - 1) == [None, None]
+
+
+@pytest.mark.parametrize("zone", [ZoneInfo("Europe/Berlin"), ZoneInfo("Africa/Monrovia"), timezone(timedelta(0, 3210))])
+async def test_offset_with_seconds_survives(engine, zone):
+    born = datetime(1890, 1, 1, 12, tzinfo=zone)
+    times = [born, born.astimezone(UTC), born.replace(tzinfo=timezone(timedelta(hours=1)))]
+
+    async def stores(ctx):
+        ctx.set("booking", Booking({born: 1}, born))
+        ctx.send_signal(ctx.id, "times", times)
+        return [await ctx.get("booking", Booking), await ctx.signal("times", list[datetime])]
+
+    assert await outcome(engine, stores) == repr([Booking({born: 1}, born), times])

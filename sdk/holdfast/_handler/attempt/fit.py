@@ -11,12 +11,20 @@ from typing import Any
 
 import msgspec
 
-from holdfast._calls.other_releases import Reading, field_with_other_bytes, misreading_of, read_by_name, read_own
+from holdfast._calls.other_releases import (
+    REFUSALS,
+    Reading,
+    field_with_other_bytes,
+    misreading_of,
+    read_by_name,
+    read_own,
+)
 from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
-from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields, lost_member
+from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields, is_retired, lost_member
 from holdfast._handler.attempt.received import stable_arguments
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, READING_RULES
+from holdfast._values.fields import Renaming, renamings, unread_members
 from holdfast.errors import InvalidValue
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
@@ -69,11 +77,12 @@ def read_arguments(
             loss = loss_of(sender, own, origin.retired, body, reading.value)
             if problem := loss or misreading_of(parameters, body, sender, own):
                 raise InvalidValue(problem)
-    except InvalidValue as error:
+    except REFUSALS as error:
         # A sender that waits for the answer, or that has not declared its types, is judged by the version in use.
         is_judged_by_sender = sender.digest and definition.misfits_wait and not sender.is_answered
         if not is_own and (is_judged_by_sender or origin.is_foreign):
-            raise ForeignValue(f"{error}. {OTHER_CODE}", "" if problem else error) from None
+            reason = str(error) if isinstance(error, InvalidValue) else f"reading it raised {error!r}"
+            raise ForeignValue(f"{reason}. {OTHER_CODE}", "" if problem else reason) from None
         raise
     check_fields(origin.newer_fields, body, reading.value)
     return reading.arguments
@@ -89,6 +98,8 @@ def loss_of(
     """Describe what ``value`` has lost of the ``content`` that it was read from. See `lost_member` for the others."""
     if name := lost_member(sender, own, retired, content, value):
         return f"this version would ignore the field `{name[:80]}`"
+    if renaming := _renamed_key(sender, retired, content, value):
+        return f"this version would ignore the key `{renaming.old[:80]}`, and give `{renaming.new}` its default"
     if name := field_with_other_bytes(sender, own, content):
         return f"the field `{name[:80]}` has bytes in only one of the two versions"
     orders = dict(own.arrays)
@@ -97,6 +108,19 @@ def loss_of(
             if sent != read and (sent in orders[kind] or read in written):
                 return f"this version would read the field `{sent[:80]}` of {kind} as `{read}`"
     return None
+
+
+def _renamed_key(
+    sender: Declaration, retired: Container[tuple[str, str]], content: bytes, value: Any
+) -> Renaming | None:
+    """Return a key of a plain dict that a class ignores while it takes a default, which may be a renaming.
+
+    A sender without classes lists no fields, so only the content shows what it has set.
+    """
+    if sender.fields or sender.has_unlisted_fields or sender.is_for_any_reader or not sender.has_details:
+        return None
+    found = renamings(content, value, unread) if (unread := unread_members(content, value)) else ()
+    return next((each for each in found if not is_retired(retired, each.record, each.old)), None)
 
 
 def _read_as_earlier_sdk(parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde | None) -> Reading:

@@ -4,14 +4,15 @@ import asyncio
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field, make_dataclass
+from typing import Any
 
 import msgspec
 import pydantic
 import pytest
 
-from holdfast import Context, DefinitionError, Service, TerminalError, VirtualObject, Workflow
+from holdfast import Context, DefinitionError, Event, RetryPolicy, Service, TerminalError, VirtualObject, Workflow
 from holdfast._values.fields import dropped_members
-from holdfast.testing import Engine
+from holdfast.testing import Engine, HandlerFailed
 from tests.sdk.testing.step_tools import row_of
 
 WAITS, FAILS = "waits", "fails"
@@ -60,9 +61,9 @@ async def outcome(engine, handle):
         return FAILS
 
 
-async def sent(sender, worker, value):
+async def sent(sender, worker, *arguments):
     async with Engine([worker[0]]) as engine:
-        return await outcome(engine, await engine.send(sender[1], value))
+        return await outcome(engine, await engine.send(sender[1], *arguments))
 
 
 @pytest.mark.parametrize("is_task", [False, True])
@@ -249,3 +250,87 @@ def test_members_are_found_at_any_depth():
     for _ in range(2 * sys.getrecursionlimit()):
         data, value = [data], [value]
     assert [name for _, name, _ in dropped_members(data, value)] == ["rebate"]
+
+
+@dataclass
+class Priced:
+    cents: int = 0
+
+
+@pytest.mark.parametrize("untyped", [dict, Any, dict[str, int]])
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ({"amount": 500}, WAITS),
+        ({"cents": 500}, repr(Priced(500))),
+        ({}, repr(Priced(0))),
+        ({"cents": 500, "livemode": 1}, repr(Priced(500))),
+    ],
+)
+async def test_a_dict_waits_if_its_new_class_would_ignore_a_key_and_take_a_default(untyped, value, expected):
+    assert await sent(release(untyped), release(Priced), value) == expected
+
+
+async def test_a_dict_may_have_a_key_whose_field_a_release_has_removed():
+    async with Engine([release(Rebated)[0]]) as engine:
+        await engine.deploy([release(Priced)[0]])
+        assert await outcome(engine, await engine.send(release(dict)[1], {"rebate": 1})) == repr(Priced())
+
+
+async def test_a_subscriber_may_read_a_part_of_a_dict():
+    topic, service, seen = Event("priced", dict), Service("shop"), []
+
+    @service.handler(on=Event("priced", Priced))
+    async def bill(ctx: Context, order: Priced) -> None:
+        seen.append(order)
+
+    async with Engine([service]) as engine:
+        await engine.publish(topic["k"], {"amount": 500})
+        await engine.advance(5)
+    assert seen == [Priced()]
+
+
+async def test_a_webhooks_extra_members_are_ignored_when_its_dict_becomes_a_class():
+    async with Engine([release(dict)[0]]) as engine:
+        handle = await engine.options(delay=1).send_by_name("shop", "bill", {"cents": 7, "livemode": True})
+        await engine.deploy([release(Rebated)[0]])
+        assert await outcome(engine, handle) == repr(Rebated(7))
+
+
+async def test_a_surplus_key_that_the_senders_own_class_ignores_does_not_wait_for_a_new_field():
+    assert await sent(release(Plain), release(Rebated), {"cents": 7, "livemode": True}) == repr(Rebated(7))
+
+
+class InCurrency(pydantic.BaseModel):
+    cents: int
+    currency: str = "EUR"
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def normalise(cls, data):
+        return {"cents": data.get("cents"), "currency": data["currency"].upper()}
+
+
+@pytest.mark.parametrize(("old", "value"), [(Plain, Plain(500)), (int, 500)], ids=["KeyError", "AttributeError"])
+async def test_an_input_waits_if_a_new_validator_breaks_on_it(old, value):
+    worker = release(InCurrency, retry=RetryPolicy(max_attempts=1), is_task=True)
+    assert await sent(release(old, is_task=True), worker, value) == WAITS
+
+
+async def test_a_validator_that_breaks_is_no_reason_for_a_400():
+    async with Engine([release(InCurrency)[0]]) as engine:
+        with pytest.raises(HandlerFailed, match="KeyError"):
+            await engine.call(release(Plain)[1], Plain(500))
+
+
+async def test_a_validator_that_breaks_on_one_argument_still_reads_all_as_its_fields():
+    old, new = Service("shop"), Service("shop")
+
+    @old.task(name="bill")
+    def before(cents: int, currency: str) -> str: ...
+
+    @new.task
+    def bill(cents: InCurrency) -> str:
+        return cents.currency
+
+    assert await sent((old, before), (new,), 500, "jpy") == "JPY"

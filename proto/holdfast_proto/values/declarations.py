@@ -13,7 +13,11 @@ A declaration consists of parts with semicolons between them::
     @extra=**     each parameter that is ``*args`` or ``**kwargs``
     ^Order.scan   each field whose type has bytes, and without a class each such parameter that has no form
     #5e1f09c3     a digest of the code that validates the types, if they have any
+    /Card,Voucher each union of several classes
+    <Gold,Card    each of its members that is a subclass of another
     ?             the marks `ANSWERED`, `FOR_ANY_READER` and `UNLISTED_FIELDS`
+
+A message has a declaration for each of its classes, whose name is the shape, with `NEXT_CLASS` between them.
 
 Inputs are stored with this text, so its syntax must not change. Readers ignore the parts that they don't know.
 """
@@ -21,7 +25,7 @@ Inputs are stored with this text, so its syntax must not change. Readers ignore 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence, Set
 from enum import StrEnum
 from functools import lru_cache
 from typing import NamedTuple
@@ -40,13 +44,16 @@ FOR_ANY_READER = ";~"
 """The input was not written for its handler, whose classes may be narrower on purpose, as those of a subscriber."""
 UNLISTED_FIELDS = ";*"
 """The classes have too many fields to list, so every member counts as a field without a default."""
+NEXT_CLASS = ";|"
 CLASSES_KEYWORD = "x-classes"
 """In the schema of a wait for a message: the `releases_of` the classes that it reads."""
 FIELDS_CHARACTERS_MAX = 4_096
 """The longest list of fields, which is stored with every input. It holds about 300."""
+UNIONS_CHARACTERS_MAX = 2_048
+"""The longest list of unions, so that a declaration with the longest list of fields stays within the next limit."""
 DECLARATION_CHARACTERS_MAX = 8_192
 """The longest declaration that a node takes from a sender, since it caches them."""
-_DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS = ",:.[@^#"
+_DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS, _UNION, _BASE = ",:.[@^#/<"
 _DIGEST = re.compile(r"(?<=;)[0-9a-f]{8}(?=;|$)")
 
 
@@ -85,6 +92,10 @@ class Declaration(NamedTuple):
     is_answered: bool
     is_for_any_reader: bool
     has_unlisted_fields: bool
+    unions: frozenset[frozenset[str]]
+    """The names of the classes in each union that has several."""
+    bases: frozenset[tuple[str, ...]]
+    """The name of each member of a union that is a subclass of another member, and the name of that."""
 
     @property
     def types(self) -> tuple[object, ...]:
@@ -95,6 +106,15 @@ class Declaration(NamedTuple):
     def only_name(self) -> str:
         """The name of the only parameter; empty if there are none or several, or if the name is unknown."""
         return self.shape[len(ONE_VALUE) :] if self.shape.startswith(ONE_VALUE) else ""
+
+    @property
+    def class_name(self) -> str:
+        """The name of a message's class."""
+        return unquote(self.shape)
+
+    def fields_of(self, kind: str) -> frozenset[str]:
+        """Return the names of a class's fields. The title of a generic has its arguments."""
+        return frozenset(each.name for each in self.fields if each.type.partition("[")[0] == kind)
 
 
 class Written(NamedTuple):
@@ -133,6 +153,13 @@ def field_parts(schema: str) -> str:
 
 def array_parts(arrays: Iterable[tuple[str, Iterable[str]]]) -> str:
     return "".join(f"{SEPARATOR}{_ARRAY}{quote(kind)}={','.join(names)}" for kind, names in arrays)
+
+
+def union_parts(unions: Iterable[Iterable[str]], bases: Iterable[tuple[str, str]]) -> str:
+    """The arguments are as in `Declaration`."""
+    parts = {_UNION + ",".join(map(quote, sorted(each))) for each in unions}
+    parts |= {_BASE + ",".join(map(quote, each)) for each in bases}
+    return "".join(SEPARATOR + part for part in sorted(parts))
 
 
 def detail_parts(variadics: Mapping[str, str], with_bytes: Iterable[tuple[str, str]], validators: str) -> str:
@@ -189,7 +216,25 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
         is_answered=ANSWERED in marks,
         is_for_any_reader=FOR_ANY_READER in marks,
         has_unlisted_fields=UNLISTED_FIELDS in marks or is_earlier,
+        unions=frozenset(map(frozenset, _name_lists(parts[1:], _UNION))),
+        bases=frozenset(_name_lists(parts[1:], _BASE)),
     )
+
+
+def _name_lists(parts: Iterable[str], mark: str) -> list[tuple[str, ...]]:
+    return [tuple(map(unquote, part[1:].split(","))) for part in parts if part.startswith(mark)]
+
+
+def classes_of_message(text: str) -> list[Declaration]:
+    """Return the declaration of each class in a message. One without a name has the unions of the sender's type."""
+    return [parse_declaration(each) for each in text.split(NEXT_CLASS) if each]
+
+
+def writer_among(classes: Iterable[Declaration], members: Set[str]) -> Declaration | None:
+    """Return the class of a message that has written a JSON object with these members, if one has."""
+    fields = ((each.fields_of(each.class_name), each) for each in classes if each.shape)
+    fitting = [(len(own), each) for own, each in fields if own <= members and bool(own) == bool(members)]
+    return max(fitting, key=lambda pair: pair[0])[1] if fitting else None
 
 
 def releases_of(classes: Iterable[Declaration]) -> dict[str, list[str]]:
@@ -203,6 +248,13 @@ def releases_of(classes: Iterable[Declaration]) -> dict[str, list[str]]:
 def is_other_release(sender: Declaration, releases: Mapping[str, list[str]]) -> bool:
     """Return whether a message's class has the name of one of its reader's classes, and other types."""
     return sender.shape in releases and _release_of(sender) not in releases[sender.shape]
+
+
+def is_from_other_release(classes: Sequence[Declaration], releases: Mapping[str, list[str]]) -> bool:
+    """Return whether a message has a class of another release, or a new one that shares a union with a reader's."""
+    read = set(map(unquote, releases))
+    rivals = {name for each in classes for union in each.unions if not union.isdisjoint(read) for name in union}
+    return any(is_other_release(each, releases) or each.class_name in rivals - read for each in classes)
 
 
 def _release_of(declaration: Declaration) -> str:

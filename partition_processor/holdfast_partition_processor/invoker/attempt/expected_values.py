@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from typing import Any
 
 from holdfast_partition_processor.catalog.catalog import Catalog
 from holdfast_partition_processor.invoker.attempt.host import InvokerHost
@@ -20,7 +21,7 @@ from holdfast_partition_processor.model.invocation import Expected, Invocation, 
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.workers import version_at
 from holdfast_proto.values.constraints import misfit_of_input
-from holdfast_proto.values.declarations import CLASSES_KEYWORD, is_other_release, parse_declaration
+from holdfast_proto.values.declarations import CLASSES_KEYWORD, classes_of_message, is_from_other_release, writer_among
 
 CHECKED_BYTES_MAX = 256 * 1024
 """Limits the time that one message takes from the event loop."""
@@ -41,7 +42,7 @@ def certain_misfit(
     ``reported`` is its attempt's latest report of its waits. ``now_ms`` is None if code at an address never changes.
     """
     expected = next((each for each in _expected(row, reported) if each.key == key), None)
-    if expected is None or (problem := _misfit(expected, value.content)) is None or _is_other_release(expected, value):
+    if expected is None or (problem := _misfit(expected, value)) is None or _is_other_release(expected, value):
         return None
     is_recent = row.status is Status.INVOKED or now_ms is None or now_ms - row.status_ms <= UNVERSIONED_MS_MAX
     if not _has_current_code(catalog(), row, trusts_address=is_recent):
@@ -75,19 +76,41 @@ def _expected(row: Invocation, reported: pb.Future | None) -> tuple[Expected, ..
     return expected_in(reported) if row.status is Status.INVOKED and reported is not None else ()
 
 
-def _misfit(expected: Expected, value: bytes) -> str | None:
-    if value[:1] < b"\t" or len(value) > CHECKED_BYTES_MAX:
+def _misfit(expected: Expected, value: pb.Value) -> str | None:
+    content = value.content
+    if content[:1] < b"\t" or len(content) > CHECKED_BYTES_MAX:
         return None  # It is empty or large, or has the mark of a codec or of another format.
     try:
-        json.loads(value)
+        sent = json.loads(content)
     except (ValueError, RecursionError):
         return "it is not JSON"
-    return misfit_of_input(expected.json_schema, expected.enforces, value)
+    return misfit_of_input(expected.json_schema, expected.enforces, content) or _unread_class(expected, value, sent)
+
+
+def _unread_class(expected: Expected, value: pb.Value, sent: Any) -> str | None:
+    """Describe a record of another class, of which the handler would read nothing."""
+    if not value.declaration or sent.__class__ is not dict:
+        return None
+    members = {name for name in sent if not name.startswith("$")}
+    if (written := writer_among(classes_of_message(value.declaration), members)) is None:
+        return None
+    try:
+        schema = json.loads(expected.json_schema)
+        choices = [each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"]
+        records = [schema["$defs"][each["$ref"].rpartition("/")[2]] if "$ref" in each else each for each in choices]
+        is_read = written.shape in schema[CLASSES_KEYWORD] or any(
+            not each["properties"] or each.get("additionalProperties") or not members.isdisjoint(each["properties"])
+            for each in records
+        )
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):  # It reads more than records.
+        return None
+    return None if is_read else f"it is of the class {written.class_name[:80]}, which shares no field with that type"
 
 
 def _is_other_release(expected: Expected, value: pb.Value) -> bool:
     try:
-        return is_other_release(parse_declaration(value.declaration), json.loads(expected.json_schema)[CLASSES_KEYWORD])
+        releases = json.loads(expected.json_schema)[CLASSES_KEYWORD]
+        return is_from_other_release(classes_of_message(value.declaration), releases)
     except (ValueError, LookupError, TypeError, RecursionError):  # It reads no class.
         return False
 

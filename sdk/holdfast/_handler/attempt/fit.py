@@ -21,6 +21,7 @@ from holdfast._calls.other_releases import (
 )
 from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
 from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields, is_retired, lost_member
+from holdfast._handler.attempt.other_classes import confused_member
 from holdfast._handler.attempt.received import stable_arguments
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, READING_RULES
@@ -96,6 +97,8 @@ def loss_of(
     sender: Declaration, own: Declaration, retired: Container[tuple[str, str]], content: bytes, value: Any
 ) -> str | None:
     """Describe what ``value`` has lost of the ``content`` that it was read from. See `lost_member` for the others."""
+    if problem := confused_member(sender, own, content, value):
+        return problem
     if name := lost_member(sender, own, retired, content, value):
         return f"this version would ignore the field `{name[:80]}`"
     if renaming := _renamed_key(sender, retired, content, value):

@@ -4,8 +4,8 @@ A value of the wrong type is its sender's mistake, so it is *set aside*: a comma
 message, and the wait goes on. A replay takes the decision from the journal. Otherwise a release that changes the type
 would read a message that the run has passed over. One that it can't read, and that the run has used, is a mismatch.
 
-A value from another release of the reader's own class is no mistake. If it does not fit, or would lose a field, the
-run waits for code that fits, as it does for an input.
+A value from another release of the reader's own class is no mistake, and neither is a new member of its union. If it
+does not fit, or would be misread, the run waits for code that fits, as it does for an input.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.fit import OTHER_CODE, loss_of
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import ForeignValue, ValueMustWait
+from holdfast._handler.attempt.other_classes import misread_class, unread_class
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.journal.earlier_values import read_under
 from holdfast._handler.journal.journal import Journal
@@ -29,12 +30,18 @@ from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.notes import for_reader
 from holdfast._values.unions import with_text_marked
-from holdfast.errors import AttemptStopped, TerminalError
+from holdfast.errors import AttemptStopped, InvalidValue, TerminalError
 from holdfast.serde import Serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.mistyped_messages import PROBLEM_CHARACTERS_MAX
 from holdfast_proto.journal.framing import CODEC_MARK, MessageType
-from holdfast_proto.values.declarations import Declaration, is_other_release, parse_declaration, releases_of
+from holdfast_proto.values.declarations import (
+    Declaration,
+    classes_of_message,
+    is_from_other_release,
+    is_other_release,
+    releases_of,
+)
 from holdfast_proto.values.readings import PROMISE
 
 logger = SdkLogger()
@@ -101,8 +108,7 @@ class MessageReader:
 
     def waits_for_other_code(self, sent: pb.Notification) -> bool:
         """Apply only the rule for other releases, for a reader that sets nothing aside."""
-        is_foreign = _other_release(self._serde, parse_declaration(sent.value.declaration)) is not None
-        return is_foreign and self._must_wait(sent, 0, self._read(sent))
+        return bool(self._foreign_classes(sent.value)) and self._must_wait(sent, 0, self._read(sent))
 
     def decode(self, _: pb.Notification) -> Any:
         if self._error is not None:
@@ -126,7 +132,18 @@ class MessageReader:
             return error
         except Exception as error:  # noqa: BLE001 - a user's serde may raise anything; the awaiter gets it
             self._error = error
+            return None
+        classes = self._foreign_classes(sent.value) if self._journal.rules >= SET_ASIDE_RULES else []
+        if classes and (name := unread_class(classes, sent.value.content, self._value)):
+            self._value = None
+            return InvalidValue(f"it is of the class {name[:80]}, which shares no field with that type")
         return None
+
+    def _foreign_classes(self, sent: pb.Value) -> list[Declaration]:
+        """Return the classes of a message, or nothing if the reader has them all as they are, which is usual."""
+        classes = classes_of_message(sent.declaration)
+        own = classes_read_by(self._serde) if classes else []
+        return classes if own and any(each.shape and each not in own for each in classes) else []
 
     def _must_wait(self, sent: pb.Notification, position: int, misfit: Exception | None) -> bool:
         """End the attempt if the value is no mistake of its sender, and this code can't take it."""
@@ -142,14 +159,18 @@ class MessageReader:
     def _need_of_other_code(self, sent: pb.Value, misfit: Exception | None) -> str | None:
         if misfit is not None and sent.content.startswith(CODEC_MARK):
             return "it was encoded with a codec, but this app has none"
-        if not sent.declaration or self._error is not None:
+        if self._error is not None or not (classes := self._foreign_classes(sent)):
             return None
-        sender = parse_declaration(sent.declaration)
-        if (own := _other_release(self._serde, sender)) is None:
-            return None
+        read = classes_read_by(self._serde)
+        releases, retired = releases_of(read), self._invocation.retired_fields
         if misfit is not None:
-            return f"it does not fit {type_name(self._serde)}: {misfit}"
-        return loss_of(sender, own, self._invocation.retired_fields, sent.content, self._value)
+            is_other = is_from_other_release(classes, releases)
+            return f"it does not fit {type_name(self._serde)}: {misfit}" if is_other else None
+        for sender in (each for each in classes if is_other_release(each, releases)):
+            own = next(each for each in read if each.shape == sender.shape)
+            if loss := loss_of(sender, own, retired, sent.content, self._value):
+                return loss
+        return misread_class(classes, getattr(self._serde, "type_hint", Any), sent.content, self._value)
 
     def _was_set_aside(self, sent: pb.Notification, position: int) -> bool:
         with suppress(AttemptStopped), _issuing(self._journal):  # As in `accepts`.
@@ -194,12 +215,6 @@ class MessageReader:
 def declared(content: bytes, value: Any, serde: Serde[Any] | None = None) -> pb.Value:
     """Return the encoded ``value`` of a message, with the declaration of its class."""
     return pb.Value(content=content, declaration=declaration_of_message(value, serde))
-
-
-def _other_release(serde: Serde[Any], sender: Declaration) -> Declaration | None:
-    """Return the declaration of the reader's class that has the name of the sender's, if it has other types."""
-    namesakes = [own for own in classes_read_by(serde) if own.shape == sender.shape]
-    return namesakes[0] if is_other_release(sender, releases_of(namesakes)) else None
 
 
 def _is_next(command: pb.SetAsideCommandMessage, journal: Journal) -> bool:

@@ -1,0 +1,65 @@
+"""Finds the unions of records in a type, whose reader chooses a class by the members of a JSON object."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum
+from types import UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from holdfast._values.changes import member_hints
+from holdfast._values.classes.objects import is_data_class, is_model
+
+
+def record_unions(hint: Any) -> Iterator[list[type]]:
+    """Yield the records of each union that has several, in a type and in its fields."""
+    hints = [hint]
+    for each in hints:  # The list grows.
+        kind = _bare(each)
+        parts = [*get_args(each), *(member_hints(each) if isinstance(each, type) else [kind])]
+        hints += [part for part in parts if part not in hints]
+        if get_origin(each) in (Union, UnionType) and len(records := list(_records_among(each))) > 1:
+            yield records
+
+
+def _records_among(hint: Any) -> Iterator[type]:
+    kind = _bare(hint)
+    if get_origin(kind) in (Union, UnionType):
+        for each in get_args(kind):
+            yield from _records_among(each)
+    elif is_data_class(kind) and not issubclass(kind, Enum):
+        yield kind
+
+
+def _bare(hint: Any) -> Any:
+    """Return a type without its annotations and arguments, or the value of an alias. A union keeps its members."""
+    kind = get_origin(hint) or hint
+    if kind is Annotated:
+        return _bare(get_args(hint)[0])
+    if kind in (Union, UnionType):
+        return hint
+    return _bare(kind.__value__) if not isinstance(kind, type) and hasattr(kind, "__value__") else kind
+
+
+def is_discriminated(union: Sequence[type], sent: Mapping[str, Any]) -> bool:
+    """Return whether a JSON object has a member that only one record of a union accepts, as their tag."""
+    tags = [_tags_of(each) for each in union]
+    shared = (name for name in sent if all(name in each for each in tags))
+    return any(sum(sent[name] in each[name] for each in tags) == 1 for name in shared)
+
+
+def _tags_of(kind: Any) -> dict[str, list[Any]]:
+    """Return the values of each field that is a `Literal`, and a struct's tag."""
+    if issubclass(kind, msgspec.Struct) and (name := kind.__struct_config__.tag_field):
+        return {name: [kind.__struct_config__.tag]}
+    hints: dict[str, Any] = {}
+    if is_model(kind):
+        hints = {each.alias or name: each.annotation for name, each in kind.model_fields.items()}
+    else:
+        with suppress(NameError, TypeError):  # As in `member_hints`.
+            hints = get_type_hints(kind)
+    literals = {name: get_args(hint) for name, hint in hints.items() if get_origin(hint) is Literal}
+    return {name: [getattr(each, "value", each) for each in values] for name, values in literals.items()}

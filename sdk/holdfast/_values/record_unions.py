@@ -12,10 +12,11 @@ import msgspec
 
 from holdfast._values.changes import member_hints
 from holdfast._values.classes.objects import is_data_class, is_model
+from holdfast._values.type_names import keys_of
 
 
 def record_unions(hint: Any) -> Iterator[list[type]]:
-    """Yield the records of each union that has several, in a type and in its fields."""
+    """Yield the records and TypedDicts of each union that has several, in a type and in its fields."""
     hints = [hint]
     for each in hints:  # The list grows.
         kind = _bare(each)
@@ -30,7 +31,7 @@ def _records_among(hint: Any) -> Iterator[type]:
     if get_origin(kind) in (Union, UnionType):
         for each in get_args(kind):
             yield from _records_among(each)
-    elif is_data_class(kind) and not issubclass(kind, Enum):
+    elif keys_of(kind) or (is_data_class(kind) and not issubclass(kind, Enum)):
         yield kind
 
 

@@ -16,6 +16,7 @@ from holdfast._values.json import format_type
 from holdfast._values.mode import MODE
 from holdfast._values.notes import Remarks, remarked
 from holdfast._values.parts import container_of
+from holdfast._values.record_unions import record_unions
 from holdfast._values.type_names import keys_of
 
 _TEXT_TRAILER = remarked(b"", Remarks(is_text=True))
@@ -54,21 +55,8 @@ def may_confuse(reader: Any) -> bool:
 @cached_by_class
 def classes_in_unions(serde: Any) -> frozenset[type]:
     """Return the classes among which a serde chooses when it reads a JSON object. A TypedDict is read as a dict."""
-    found, hints = set[type](), [getattr(serde, "type_hint", None)]
-    for hint in hints:  # The list grows.
-        parts = [*get_args(hint), *(member_hints(hint) if isinstance(hint, type) else [_bare(hint)])]
-        hints += [each for each in parts if each not in hints]
-        if get_origin(hint) in (Union, UnionType):
-            choices = [kind for kind in map(_bare, get_args(hint)) if isinstance(kind, type)]
-            records = [kind if field_names(kind) else dict for kind in choices if field_names(kind) or keys_of(kind)]
-            found.update(records if len(records) > 1 else ())
-    return frozenset(found)
-
-
-def _bare(hint: Any) -> Any:
-    """Return a type without its annotations and arguments, or the value of an alias."""
-    kind = get_origin(hint) or hint
-    return _bare(get_args(hint)[0]) if kind is Annotated else getattr(kind, "__value__", kind)
+    unions = record_unions(getattr(serde, "type_hint", None))
+    return frozenset(dict if keys_of(kind) else kind for union in unions for kind in union)
 
 
 def check_unions(hint: Any, sent: Any, read: Any) -> None:

@@ -166,13 +166,24 @@ async def test_a_version_needs_a_codec_while_its_latest_worker_has_one(node):
             assert await client.call(echo, "it") == "it"
 
 
-async def test_beside_a_plain_app_an_event_needs_a_codec_unless_a_subscriber_lacks_it(node):
+async def test_beside_a_plain_app_an_event_needs_a_codec_only_if_a_service_with_one_gets_it(node):
     service, paid = Service("coded-subscriber"), Event("coded-paid", str)
 
     @service.handler(on=paid)
     async def ship(ctx: Context, card: str) -> None: ...
 
-    plain, noted = Service("plain-app"), Event("plain-noted", str)
+    plain, noted, awaited = Service("plain-app"), Event("plain-noted", str), Event("awaited", str)
+    is_waiting = {"coded": asyncio.Event(), "plain": asyncio.Event()}
+
+    async def listen(ctx: Context, key: str) -> str:
+        first, second = ctx.wait_for(awaited[key]), ctx.wait_for(awaited[key])
+        await ctx.publish(awaited[key], "own")  # It reaches the topic after both waits.
+        await first
+        is_waiting[key].set()
+        return await second
+
+    service.handler(listen)
+    plain.handler(listen)
 
     @plain.handler(on=noted)
     async def note(ctx: Context, text: str) -> None: ...
@@ -183,9 +194,18 @@ async def test_beside_a_plain_app_an_event_needs_a_codec_unless_a_subscriber_lac
         Client(node.address) as client,
     ):
         await client.publish(noted["a"], "4111")
-        for event in (paid, Event("unheard", str)):
+        await client.publish(awaited["early"], "4111")
+        coded_run = await asyncio.to_thread(node.json, "send", "coded-subscriber/listen", '"coded"')
+        plain_run = await client.send_by_name("plain-app", "listen", "plain")
+        await asyncio.gather(*(each.wait() for each in is_waiting.values()))
+        for event in (paid["a"], awaited["coded"]):
             with pytest.raises(IngressError, match="has a codec"):
-                await client.publish(event["a"], "4111")
+                await client.publish(event, "4111")
+        await client.publish(awaited["plain"], "4111")
+        assert await plain_run.result() == "4111"
+        async with Client(node.address, codec=Salted()) as coded:
+            await coded.publish(awaited["coded"], "4242")
+            assert await coded.attach(coded_run["invocation_id"]) == "4242"
 
 
 async def test_a_schedule_in_code_runs_and_its_encoded_input_is_compared(node):

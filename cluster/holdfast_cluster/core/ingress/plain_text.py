@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from holdfast_cluster.core.routing.ingress_error import IngressError
+from holdfast_cluster.core.routing.ingress_error import IngressError, needs_codec
 from holdfast_partition_processor.catalog.catalog import Catalog, ResolvedHandler
 from holdfast_partition_processor.catalog.codecs import has_codec
 from holdfast_partition_processor.model.features.event import Audience
-from holdfast_proto.features.refusals import Reason
 from holdfast_proto.journal.framing import CODEC_MARK
 from holdfast_proto.names.namespaces import local_name, namespace_of
 
@@ -23,7 +22,7 @@ def check_call(catalog: Catalog, callee: ResolvedHandler, body: bytes, lacks_cod
     """Raise IngressError 400 if the call's input needs a codec, or has one in vain."""
     if lacks_codec:
         if has_codec(callee.deployment) and body not in _NO_VALUE:
-            raise _needs_codec(callee.service.name)
+            raise needs_codec(callee.service.name)
     elif body.startswith(CODEC_MARK) and callee.service.name in catalog.services_without_codec:
         raise _has_no_codec(callee.service.name)
 
@@ -38,35 +37,29 @@ def refusing_services(catalog: Catalog, value: bytes, lacks_codec: bool) -> froz
 def check_message(catalog: Catalog, refusing: frozenset[str], service: str) -> None:
     """Raise IngressError 400 if the recipient of a message is one of its `refusing_services`."""
     if service in refusing:
-        raise _needs_codec(service) if service in catalog.services_with_codec else _has_no_codec(service)
+        raise needs_codec(service) if service in catalog.services_with_codec else _has_no_codec(service)
 
 
 def check_event(
     catalog: Catalog, event: str, value: bytes, *, lacks_codec: bool, audience: Audience, readers: Iterable[str]
-) -> None:
-    """Raise IngressError 400 if a service that may get the event refuses it. ``readers`` subscribe to its value.
+) -> bool:
+    """Raise IngressError 400 if a service that gets the event refuses it. ``readers`` subscribe to its value.
 
-    Nobody declares waits, so any service with a codec may get a plain event. But if a reader has no codec, the event
-    can't be encoded, and its subscribers alone decide.
+    If a reader has no codec, the event can't be encoded, and its subscribers alone decide. Without readers it is meant
+    for waits, which nobody declares. So it is refused here only if all services that it may reach have a codec.
+    Otherwise this returns True, and the topic's leader checks the open waits.
     """
     refusing, recipients = refusing_services(catalog, value, lacks_codec), list(readers)
+    is_for_waits = lacks_codec and bool(refusing) and not recipients
+    if is_for_waits:
+        neighbours = (each for each in catalog.services if namespace_of(each) == namespace_of(event))
+        reached = sorted(each for each in neighbours if audience.includes(each, is_private=False))
+        recipients = reached if refusing.issuperset(reached) else []
     if lacks_codec:
-        if not recipients:
-            neighbours = (each for each in refusing if namespace_of(each) == namespace_of(event))
-            recipients = sorted(each for each in neighbours if audience.includes(each, is_private=False))
         recipients += (service for service, _ in catalog.subscribers.get(event, ()))
     for service in recipients:
         check_message(catalog, refusing, service)
-
-
-def _needs_codec(service: str) -> IngressError:
-    return IngressError(
-        400,
-        f"{local_name(service)} has a codec, but this client has none, so nodes would store its values as plain text. "
-        "Pass the app's codec, as in SyncClient(codec=...) or, for a task, Service(..., client=SyncClient(codec=...)). "
-        "To send plain text on purpose, pass codec=holdfast.codec.PLAINTEXT",
-        reason=Reason.NEEDS_CODEC,
-    )
+    return is_for_waits
 
 
 def _has_no_codec(service: str) -> IngressError:

@@ -13,7 +13,7 @@ from holdfast_cluster.core.ingress.payloads import check_digest, check_input
 from holdfast_cluster.core.ingress.requests import IngressRequest, OutstandingRequests
 from holdfast_cluster.core.routing import ingress_error
 from holdfast_cluster.core.routing.ingress_error import IngressError, bad_request
-from holdfast_cluster.core.routing.messages import Answer, Replied
+from holdfast_cluster.core.routing.messages import Answer, Replied, Submit
 from holdfast_cluster.core.security.caller import ANONYMOUS, Caller
 from holdfast_partition_processor.catalog.catalog import IDEMPOTENCY_KEY_BYTES_MAX, Catalog, CatalogError
 from holdfast_partition_processor.catalog.flow_rules import headers_of
@@ -70,8 +70,8 @@ class Event(msgspec.Struct, frozen=True):
         check_digest(self.sorted_digest)
 
 
-def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) -> PublishEvent:
-    """Return the command that publishes an event. ``fresh`` are unique bytes. Raises IngressError."""
+def question_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) -> Submit:
+    """Return the question that publishes an event. ``fresh`` are unique bytes. Raises IngressError."""
     name = qualify(caller.namespace, event.name)
     topic, token = topic_id(name, event.key), event.token or fresh
     if not all(caller.covers(service) for service, _ in catalog.subscribers.get(name, ())):
@@ -83,12 +83,12 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
         raise ingress_error.from_catalog(error) from None
     audience = Audience(includes_private=False, services=caller.services)
     readers = (each.target.service for each in subscribers if each.takes_value)
-    plain_text.check_event(
+    is_plain = plain_text.check_event(
         catalog, name, event.value, lacks_codec=event.lacks_codec, audience=audience, readers=readers
     )
     for subscriber in subscribers:
         _check_subscriber(event, catalog, caller, subscriber)
-    return PublishEvent(
+    command = PublishEvent(
         id=topic,
         name=name,
         key=event.key,
@@ -104,6 +104,7 @@ def command_for(event: Event, catalog: Catalog, caller: Caller, fresh: bytes) ->
         digest=b"" if event.is_encoded else event.sorted_digest or digest_of(event.value),  # Ciphertexts always differ.
         declaration=event.value_declaration if len(event.value_declaration) <= DECLARATION_CHARACTERS_MAX else "",
     )
+    return Submit(command, is_plain_event=is_plain)
 
 
 def _check_subscriber(event: Event, catalog: Catalog, caller: Caller, subscriber: Subscriber) -> None:

@@ -27,7 +27,7 @@ from holdfast_partition_processor.catalog.catalog import CatalogError, InvalidIn
 from holdfast_proto.features.refusals import NOTHING_STARTED, Reason
 from holdfast_proto.journal.framing import SIZE_ADVICE
 from holdfast_proto.names.identifiers import encode_invocation_id
-from holdfast_proto.names.namespaces import without_prefixes
+from holdfast_proto.names.namespaces import local_name, without_prefixes
 
 RETRY_SECONDS = 1
 
@@ -139,4 +139,14 @@ def not_ready(invocation_id: bytes) -> IngressError:
         STATUS_NOT_READY,
         f"invocation {encode_invocation_id(invocation_id)} has no result yet",
         invocation_id=invocation_id,
+    )
+
+
+def needs_codec(service: str) -> IngressError:
+    return IngressError(
+        400,
+        f"{local_name(service)} has a codec, but this client has none, so nodes would store its values as plain text. "
+        "Pass the app's codec, as in SyncClient(codec=...) or, for a task, Service(..., client=SyncClient(codec=...)). "
+        "To send plain text on purpose, pass codec=holdfast.codec.PLAINTEXT",
+        reason=Reason.NEEDS_CODEC,
     )

@@ -75,7 +75,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.features.stream import size_of
 from holdfast_partition_processor.model.ids import publication_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.tables import EVENT_PUBLICATIONS
+from holdfast_partition_processor.model.tables import EVENT_PUBLICATIONS, EVENT_WAITS
 from holdfast_proto.features.events import Receipt
 from holdfast_proto.names.identifiers import decode_invocation_id
 
@@ -86,6 +86,8 @@ STREAM_PAGE_BYTES = 256 * 1024
 """
 RECEIPT_POLL_SECONDS_MIN = 0.002
 """The first pause between two looks at a receipt that workflows have yet to answer, which takes one commit."""
+CHECKED_WAITS_MAX = 1_000
+"""Limits the time that the check of one event takes from the event loop."""
 
 _WORKFLOW_RUN, _ACCEPTED = HandlerType.WORKFLOW_RUN, Outcome.ACCEPTED  # Enum members are slow to read.
 Administration = Callable[[str, bytes], Awaitable[bytes]]
@@ -164,6 +166,8 @@ class LocalLeader(RequestHolder):
                         self._confirm(request, partial(self._signal_if_public, request, question.command))
                     elif isinstance(question.command, NotifySignal):
                         self._submit_signal(request, question.command)
+                    elif question.is_plain_event and isinstance(question.command, PublishEvent):
+                        self._submit_plain_event(request, question.command)
                     else:
                         self._submit(request, question.command)
                 case Attach(id=invocation_id):
@@ -268,6 +272,15 @@ class LocalLeader(RequestHolder):
             self._refuse(request, IngressError(400, problem, invocation_id=signal.id))
         else:
             self._submit(request, signal)
+
+    def _submit_plain_event(self, request: Request, event: PublishEvent) -> None:
+        """Submit an event that its client has not encoded, unless a service with a codec waits. Raises LogError."""
+        coded = self._catalog().services_with_codec
+        for _, wait in list(self.processor.storage.scan(EVENT_WAITS, event.id, limit=CHECKED_WAITS_MAX)):
+            if wait.service in coded and not wait.cancels and event.audience.includes(wait.service, wait.is_private):
+                self._refuse(request, ingress_error.needs_codec(wait.service))
+                return
+        self._submit(request, event)
 
     def _signal_if_public(self, request: Request, signal: NotifySignal) -> None:
         """Submit a signal if its invocation is public. A signal for an unknown invocation is not submitted, because a

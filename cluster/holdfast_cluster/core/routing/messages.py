@@ -72,6 +72,8 @@ class Submit(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
     command: Command
     public_only: bool = False
+    is_plain_event: bool = False
+    """Whether the question is refused if a service with a codec is waiting for the command's event."""
 
 
 class Deployments(msgspec.Struct, frozen=True, array_like=True, tag=5):

@@ -143,19 +143,29 @@ async def test_an_encoded_event_waits_for_code_with_the_codec() -> None:
 
 def catalog_of(*, coded: set[str], plain: set[str], subscribers: Any = ()) -> Any:
     return SimpleNamespace(
-        services_with_codec=frozenset(coded), services_without_codec=frozenset(plain), subscribers=dict(subscribers)
+        services=coded | plain,
+        services_with_codec=frozenset(coded),
+        services_without_codec=frozenset(plain),
+        subscribers=dict(subscribers),
     )
 
 
 @pytest.mark.parametrize(
     ("coded", "token", "readers", "is_refused"),
     [
-        ("shop", None, [], True),
+        ("shop", ("shop",), [], True),
+        ("shop", None, [], False),
         ("shop", ("mail",), [], False),
         ("shop", None, ["mail"], False),
         (qualify("other", "shop"), None, [], False),
     ],
-    ids=["it may wait", "out of the token's reach", "a subscriber needs plain text", "other namespace"],
+    ids=[
+        "only it may wait",
+        "the other may wait",
+        "out of the token's reach",
+        "a subscriber needs plain text",
+        "other namespace",
+    ],
 )
 def test_a_plain_event_beside_a_service_without_a_codec(coded: str, token: Any, readers: Any, is_refused: bool) -> None:
     catalog, audience = catalog_of(coded={coded}, plain={"mail"}), Audience(False, token)

@@ -186,6 +186,14 @@ async def test_a_value_of_which_nothing_is_read_is_mistyped(how, reader, value):
         assert "False" in await run.result(timeout=None)
 
 
+async def test_an_earlier_release_of_a_class_without_fields_is_related():
+    shop = Shop(record("Approval", ok=True))
+    async with Engine([shop.service]) as engine:
+        run = await shop.start(engine, "signal")
+        await shop.send(record("Approval")())
+        assert await run.result(timeout=None) == "Approval(ok=True)"
+
+
 class Aliased(BaseModel):
     cents: int = Field(0, validation_alias="amount")
 

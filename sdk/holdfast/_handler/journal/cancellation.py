@@ -114,14 +114,23 @@ class Cancellation(msgspec.Struct, eq=False):
     guard: Callable[[], None] | None = None
     """Once one has been raised, this raises again unless the running code is cleanup; see `cleanup_only`. Before that,
     `failed_gathers` and `late_results` may set it."""
+    guards_writes: bool = False
+    """Whether `guard` also applies to state and attributes, because the handler has ended."""
     on_handler: OnHandler | None = None
     """Set once one has been raised. Called before such an error enters the handler at an offset of some code."""
     has_refused_work: bool = False
     """Whether it has done so to code that had caught the cancellation. The handler must not succeed then."""
     _latest: pb.Notification | None = None
 
-    def set_guard(self, guard: Callable[[], None] | None, on_handler: OnHandler | None) -> None:
+    def set_guard(self, guard: Callable[[], None], on_handler: OnHandler | None) -> None:
         self.guard, self.on_handler = guard, on_handler
+
+    def guard_writes(self) -> None:
+        self.guards_writes = True
+
+    def check_write(self) -> None:
+        if self.guards_writes:
+            self.check_work()
 
     def check_work(self) -> None:
         """Call this before the handler begins work or a wait. Its own state and attributes are no work."""

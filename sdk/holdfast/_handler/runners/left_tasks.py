@@ -17,7 +17,7 @@ from typing import Any
 
 from holdfast._handler.runners.awaited_work import awaits_step_or_call, is_cleaning_up
 from holdfast._handler.runners.cleanup_code import cleanup_under_way, has_cleanup_ahead
-from holdfast._handler.runners.late_results import LateResults, Reach
+from holdfast._handler.runners.late_results import LateResults, needs_results
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCalls
 from holdfast._handler.runners.shields import LiveTasks, keep_awaited
@@ -30,8 +30,9 @@ logger = SdkLogger()
 class LeftTasks:
     """Created when a handler has ended for good, and `has_cleanup` is true."""
 
-    def __init__(self, loop: InvocationLoop, calls: OpenCalls) -> None:
+    def __init__(self, loop: InvocationLoop, calls: OpenCalls, *, has_failed: bool) -> None:
         self._loop = loop
+        self._has_failed = has_failed
         self._calls = calls
         self._last_serial = loop.newest_serial
         """Later tasks are neither cancelled nor awaited, since a task may start its own successor when it ends."""
@@ -50,16 +51,16 @@ class LeftTasks:
 
         A task is left to its creator as long as that lives, whose cleanup may need it."""
         loop = self._loop
-        if self._results is not None and loop.is_held:
-            self._results.end_wait_if_due()
+        if self._results is not None and loop.is_held and self._results.is_wait_over():
+            self._cancel(self._results.end_wait(), loop.live_tasks())
         while not (loop.paused or loop.is_held):
             tasks, busy = self._tasks()
             orphans = (task for task in tasks.values() if task.creator not in tasks and task.serial not in busy)
             if not (due := [task for task in orphans if not self._is_spared(task)]):
                 return not any(map(is_cleaning_up, tasks.values()))
-            if self._may_wait and (reach := Reach.of(loop, due)).needs_results:
+            if self._may_wait and needs_results(loop, due, has_failed=self._has_failed):
                 self._results = self._results or LateResults(loop)
-                self._results.begin_wait(reach)
+                self._results.begin_wait(due)
             else:
                 self._cancel(due, tasks)
         return False
@@ -103,12 +104,12 @@ class LeftTasks:
             logger.error("%s has ended, and a task that it left failed: %s", invocation.path, error, extra=extra)
 
 
-def has_cleanup(loop: InvocationLoop) -> bool:
+def has_cleanup(loop: InvocationLoop, *, has_failed: bool) -> bool:
     """Return whether a live task is cleaning up, or would do so if it were cancelled, now or after its step."""
     generators = set[Any]() if loop.cleanups is None else loop.cleanups.tasks_with_generators()
     tasks = loop.live_tasks().values()
     is_ahead = any(task in generators or has_cleanup_ahead(task.get_coro()) for task in tasks)
-    return is_ahead or Reach.of(loop, tasks).needs_results
+    return is_ahead or needs_results(loop, tasks, has_failed=has_failed)
 
 
 def has_unawaited_step(loop: InvocationLoop) -> bool:

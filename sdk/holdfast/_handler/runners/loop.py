@@ -328,11 +328,13 @@ class InvocationLoop(CustomLoop):
         return future
 
     def note_left(self, futures: Iterable[asyncio.Future[Any]]) -> None:
-        """Note the steps among futures that the handler has stopped waiting for; see `left_steps`."""
+        """Note a step that the handler has given up, or the rest of a failed ``gather``; see `left_steps`."""
         if self.invocation.rules >= GIVING_UP_RULES:
             for future in futures:
                 if step := getattr(future, "step_id", 0):
                     self.completions.leave(step)
+                elif isinstance(future, DurableTask):
+                    future.is_of_failed_gather = True
                 self.note_left(each for each in gathered_futures(future) if not each.done())
 
     def note_wait(self) -> None:

@@ -164,6 +164,8 @@ class DurableTask(asyncio.Task[T]):
     """Whether cleanup has created it."""
     is_of_gather = False
     """Whether ``asyncio.gather`` has created it for a coroutine, so that the handler can't await it by itself."""
+    is_of_failed_gather = False
+    """Whether it was unfinished when another part of a ``gather`` failed."""
     is_of_group = False
     """Whether a task group has created it, and would pass a cancellation on to it."""
     is_told = False

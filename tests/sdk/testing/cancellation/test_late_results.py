@@ -6,7 +6,16 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
-from holdfast import Context, IngressError, RetryPolicy, Service, TerminalError, step_cancelled
+from holdfast import (
+    Context,
+    IngressError,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    TerminalError,
+    VirtualObject,
+    step_cancelled,
+)
 from holdfast._handler.steps.attempt import stop_requests
 from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast.testing import Engine, _driver
@@ -372,7 +381,7 @@ async def test_a_hung_step_does_not_keep_the_other_results_back_for_good(way_out
 
 @pytest.mark.parametrize("replay", ["always", "never"])
 async def test_a_cancellation_in_the_wait_loses_no_result(replay):
-    services, handler = served(line)
+    services, handler = served(with_flag)
     async with Engine(services, replay=replay) as engine:
         run = await ended_handler(engine, handler)
         await engine.cancel(run.id)
@@ -449,6 +458,82 @@ async def test_an_answer_does_not_wait_for_a_result_that_no_cleanup_can_use(part
         assert (await run.status()).status == "succeeded"
         assert store.ledger == []
         store.answers.set()
+
+
+async def test_the_answer_of_a_race_does_not_wait_for_its_loser():
+    service = Service("orders")
+
+    @service.handler
+    async def code(ctx: Context) -> None:
+        racers = [asyncio.create_task(line(ctx)), ctx.run(until, store.is_asked.is_set)]
+        await asyncio.wait(racers, return_when=asyncio.FIRST_COMPLETED)
+
+    async with Engine([service], replay="never") as engine:
+        await engine.call(code)
+        assert store.ledger == []
+        store.answers.set()
+
+
+@pytest.mark.parametrize("ending", ["fails", "returns"])
+async def test_neither_a_step_nor_a_queued_task_begins_in_the_wait(ending):
+    async def pay(ctx, places, number):
+        async with places:
+            try:
+                await [lambda: ctx.run(check), lambda: ctx.run(lock), lambda: by_step(ctx)][min(number, 2)]()
+            finally:
+                ctx.send(record, f"processed {number}")
+
+    async def code(ctx: Context) -> None:
+        places = asyncio.Semaphore(2)
+        with suppress(*([TerminalError] if ending == "returns" else [])):
+            try:
+                await asyncio.gather(*(pay(ctx, places, number) for number in range(5)))
+            finally:
+                store.has_ended = True
+
+    service = Service("orders")
+    handler = service.handler(code)
+    async with Engine([service, stores], replay="never") as engine:
+        await end_of(engine, handler)
+    assert sorted(store.ledger) == ["locked", "processed 0", "processed 1", "processed 2"]
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda ctx: ctx.set("status", "loading"),
+        lambda ctx: ctx.clear("status"),
+        lambda ctx: ctx.set_attributes(status="loading"),
+    ],
+)
+async def test_only_cleanup_writes_state_after_the_handler_has_ended(write):
+    orders = VirtualObject("orders")
+
+    @orders.handler
+    async def place(ctx: ObjectContext) -> None:
+        async def load():
+            try:
+                token = await ctx.run(lock)
+                write(ctx)
+                store.ledger.append("written")
+            finally:
+                ctx.set("lock", token)
+                await ctx.run(note, token)
+
+        try:
+            await asyncio.gather(load(), ctx.run(check))
+        except TerminalError:
+            ctx.set("status", "failed")
+            store.has_ended = True
+
+    @orders.handler
+    async def show(ctx: ObjectContext) -> list[str]:
+        return [await ctx.get(name, str, "") for name in ("status", "lock")]
+
+    async with Engine([orders]) as engine:
+        await end_of(engine, place["k"])
+        assert await engine.call(show["k"]) == ["failed", "unlocked"]
+    assert store.ledger == ["locked", "unlocked"]
 
 
 async def test_a_reset_does_not_continue_after_the_release():

@@ -1,12 +1,14 @@
 """An update meets its validator as soon as the updates before it have ended, and again at its turn."""
 
 import threading
+from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
 from holdfast import TerminalError, Workflow, WorkflowContext
+from holdfast._handler.features.updates.latest_variables import Latest, decode_latest, encode_latest
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
 from tests.sdk.testing.scrambled_codec import Scrambled, stored_bytes
@@ -148,7 +150,7 @@ async def test_updates_that_were_queued_for_stages_in_a_row_get_their_turns() ->
         assert await code_of(sent[-1].result(timeout=5)) == 400
 
 
-async def test_a_validator_gets_the_update_verdicts_of_its_type() -> None:
+async def test_a_validator_gets_the_latest_variables_of_its_type() -> None:
     async def main(ctx: WorkflowContext) -> None:
         for variables in (Survey(["nobody"]), Review(), Survey()):
             await ctx.handle_updates(variables, timeout="1h")
@@ -374,23 +376,31 @@ async def test_a_second_click_is_refused_after_a_checkpoint_whatever_the_variabl
             assert raised.value.code == 409
 
 
-@pytest.mark.parametrize("replay", ["always", "never"])
-async def test_the_variables_before_a_checkpoint_refuse_no_new_update(replay: Any) -> None:
-    async def batches(ctx: WorkflowContext, done: list[str]) -> list[str]:
-        await ctx.sleep("1h")
-        await ctx.handle_updates(batch := Review(), until=lambda: len(batch.by) == 2)
-        return done + batch.by if len(done) == 4 else await ctx.checkpoint(done + batch.by)
+async def test_a_second_approver_does_not_approve_the_stage_after_a_checkpoint() -> None:
+    loan = Loan(paid_then_checkpointed)
+    async with Engine([loan.workflow]) as engine:
+        await engine.send(loan.run["k"], [], 1)
+        await engine.call(loan.approve["k"], "ann")
+        await engine.advance(DAY + 60)
+        assert await code_of(engine.call(loan.approve["k"], "bob", timeout=5)) == 400
 
-    def has_room(batch: Review, item: str) -> bool:
-        return len(batch.by) < 2
 
-    loan = Loan(batches, has_room)
-    async with Engine([loan.workflow], replay=replay) as engine:
-        run = await engine.send(loan.run["k"], [])
-        for item in "abcdab":  # The first round's verdicts end with the second round's stage.
-            await engine.call(loan.approve["k"], item, timeout=None)
-            await engine.settle()
-        assert await run.result() == list("abcdab")
+def test_variables_are_carried_only_if_they_come_back_the_same() -> None:
+    @dataclass
+    class Renamed:
+        names: list[str] = field(default_factory=list)
+
+    def renamed(review, who): ...
+
+    renamed.__annotations__["review"] = Renamed
+    updates, context = Loan(tranches).run.definition.updates, Context()
+
+    def carried(variables: Any) -> bytes:
+        return encode_latest(updates, {"approve": Latest(variables, context)})
+
+    assert decode_latest(updates, carried(Review(["ann"])), context)["approve"].variables == Review(["ann"])
+    assert not decode_latest(Loan(tranches, renamed).run.definition.updates, carried(Review(["ann"])), context)
+    assert not any(carried(Review(by)) for by in (("ann",), [object()], ["a" * 70_000]))
 
 
 async def paid_then_checkpointed(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:

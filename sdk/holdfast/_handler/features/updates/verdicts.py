@@ -1,8 +1,7 @@
-"""What a checkpoint carries over about updates: the validators' verdicts, and not the variables.
+"""What a checkpoint carries over about updates, so that a late one does not count for the next stage.
 
-The next round may take what the old variables refuse, as a new batch does, so they judge no new update. But a repeat
-of an accepted update is a second click if they refuse it. That verdict is obtained before the checkpoint, and needs no
-variables that can be stored.
+That is the validators' variables, if JSON can hold them. In case it can't, each validator is also asked beforehand
+about a repeat of the accepted updates, which is a second click if it refuses that.
 """
 
 from __future__ import annotations
@@ -25,13 +24,15 @@ class Verdicts(msgspec.Struct, omit_defaults=True):
     """The Failure for a repeat, by the update's name and the digest of its arguments."""
     late: list[str] = []
     """The markers of the waiting updates that are late."""
+    variables: dict[str, list[str]] = {}
+    """The result of `encode_latest`."""
 
     @classmethod
     def decode(cls, encoded: bytes) -> Verdicts:
         return msgspec.json.decode(encoded, type=cls)
 
     def encode(self) -> bytes:
-        return msgspec.json.encode(self) if self.refusals or self.late else b""
+        return msgspec.json.encode(self) if self.refusals or self.late or self.variables else b""
 
     def refuse_repeats(self, signal: pb.Notification, failure: pb.Failure) -> None:
         if failure.ByteSize() > FAILURE_BYTES_MAX:

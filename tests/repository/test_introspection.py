@@ -23,7 +23,8 @@ ALLOWED = {
     "holdfast._handler.checks.abandoned_generators": {"bytecode"},
     "holdfast._handler.checks.blocked_loop": {"frames"},
     # These stop a handler whose instructions prove a mistake. Python has no hook for a discarded value or a literal.
-    "holdfast._handler.checks.call_sites": {"bytecode"},
+    "holdfast._calls.call_sites": {"bytecode"},
+    "holdfast._calls.lost_results": {"frames"},
     "holdfast._handler.checks.missing_await": {"frames"},
     "holdfast._handler.checks.repeated_draws": {"frames"},
     # This leaves the variables that a step assigns to out of a comparison.

@@ -20,6 +20,7 @@ from holdfast._sdk_logger import SdkLogger
 from holdfast._values.changes import LossyValue
 from holdfast._values.lazy_text import with_evaluated_text
 from holdfast._values.nested_bytes import BINARY, has_decoded_text
+from holdfast._values.notes import Remarks, remarked
 from holdfast._values.open_types import find_conversion
 from holdfast.errors import InvalidValue, TerminalError
 from holdfast.serde import JsonSerde, NoneSerde, types_in
@@ -81,7 +82,8 @@ class CheckedParameters(Parameters):
 class UndeclaredResult(JsonSerde[Any]):
     """The result of a function without a return type hint, which may end in ``return requests.post(...)``.
 
-    If it is no JSON, the job succeeds with None. A placeholder would fail a caller that only passes the result on."""
+    If it is no JSON, the job succeeds with null, and a remark for `lost_results`. A placeholder would fail a caller
+    that only passes the result on."""
 
     def __init__(self, path: str) -> None:
         super().__init__(Any)
@@ -97,7 +99,7 @@ class UndeclaredResult(JsonSerde[Any]):
             if not self._has_warned:
                 self._has_warned = True
                 logger.warning("task %s succeeds with the result None, since its own is no JSON: %s", self._path, error)
-            return b"null"
+            return remarked(b"null", Remarks(missing=f"task {self._path} has succeeded, but its result is no JSON"))
 
 
 class NoResult(NoneSerde):

@@ -65,6 +65,8 @@ class Remarks(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The name of the type under which that happens. If this is empty, it happens under any type with a class."""
     layout: str = ""
     """What the JSON of its objects does not show of their classes; see `layouts`."""
+    missing: str = ""
+    """Why this null stands in for a task's result; see `lost_results`."""
 
 
 class _Members(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -141,6 +143,14 @@ def restored(value: T, hint: Any, data: bytes) -> tuple[T, Remarks | None]:
     note = _note_in(data)
     remarks = note.remarks if isinstance(note, _Members) else None
     return cast("T", _restored(value, hint if _has_keys(note) else None, note)), remarks
+
+
+def missing_in(data: bytes) -> str:
+    """Return the remark `Remarks.missing` of a value, which is usually empty. Raises InvalidValue."""
+    if not (data.startswith(b"null") and data.endswith(NOTE_ENDINGS) and MODE.get().uses_notes):
+        return ""
+    note = _note_in(data)
+    return note.remarks.missing if isinstance(note, _Members) and note.remarks is not None else ""
 
 
 def as_plain_json(data: bytes) -> bytes:

@@ -11,10 +11,10 @@ from inspect import getattr_static
 from types import FrameType, MethodType
 from typing import cast
 
+from holdfast._calls.call_sites import Callee, is_discarded, sources_of_operand
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.core import Operations
 from holdfast._handler.attempt.invocation import current, outside_replay
-from holdfast._handler.checks.call_sites import Callee, is_discarded, sources_of_operand
 from holdfast._handler.diagnostics.location import innermost, is_installed
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mistakes import stop_for_mistake

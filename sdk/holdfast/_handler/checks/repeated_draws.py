@@ -18,9 +18,9 @@ from typing import cast
 
 import msgspec
 
+from holdfast._calls.call_sites import is_combined_with_variable, is_literal_name, position_at
 from holdfast._handler.attempt.attempt import Attempt
 from holdfast._handler.attempt.core import Core
-from holdfast._handler.checks.call_sites import is_combined_with_variable, is_literal_name, position_at
 from holdfast._handler.diagnostics.location import OWNERS, innermost
 from holdfast._handler.diagnostics.warnings import warn_once
 from holdfast._handler.journal.mistakes import stop_for_mistake

@@ -215,7 +215,8 @@ def test_only_a_declared_result_can_fail_finished_work(other, caplog):
         return object()
 
     with SyncEngine([jobs, other]) as engine:
-        assert undeclared.send().result() is nothing.send().result() is None
+        undeclared.send().result()
+        assert nothing.send().result() is None
         with pytest.raises(TerminalError):
             declared.send().result()
         engine.settle()

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from holdfast._handler.checks.call_sites import is_combined_with_variable
+from holdfast._calls.call_sites import is_combined_with_variable
 
 PARTS = [
     "f'{DRAW}-{item}'",

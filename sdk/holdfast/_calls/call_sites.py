@@ -25,6 +25,11 @@ _TEST_ENDINGS = ("TO_BOOL", "UNARY_NOT", "IF_FALSE", "IF_TRUE", "_OR_POP")
 _KEY_FUNCTIONS = frozenset(("format", "str", "uuid3", "uuid5"))
 _KEY_OPERATIONS = frozenset(("BUILD_STRING", "FORMAT_WITH_SPEC", *_FORMATS, *_ATTRIBUTES))
 _VARIABLES = frozenset(("LOAD_DEREF", *_LOCALS))
+_USES = (
+    "BINARY_", "BUILD_", "CALL", "COMPARE_OP", "CONTAINS_OP", "COPY", "GET_ITER", "IS_OP", "JUMP_IF_", "LOAD_",
+    "POP_JUMP_", "STORE_", "TO_BOOL", "UNARY_", "UNPACK_", *_FORMATS,
+)  # fmt: skip
+"""The beginnings of the operations that may follow a value which its expression or statement needs."""
 
 Callee = tuple[str, ...]
 """A variable and its attributes, such as ``("self", "ctx", "run")``."""
@@ -39,6 +44,30 @@ def is_discarded(frame: FrameType, method: str) -> bool:
         return False
     outer, code = frame.f_back, frame.f_code
     return outer is not None and _is_call_of(code, frame.f_lasti, method) and is_discarded(outer, code.co_name)
+
+
+@lru_cache(maxsize=SITES_MAX)
+def uses_result(code: CodeType, offset: int, method: str, is_future: bool) -> bool:
+    """Return whether the code takes the value of its call of ``method``, or of its await, at ``offset``.
+
+    With ``is_future``, that is the value for which it waits at once. To return a value is not to use it.
+    """
+    instructions, index = _locate(code, offset)
+    if instructions[index].opname != "SEND" and not _is_call_of(code, offset, method):
+        return False
+    if is_future:
+        first, *others = instructions[index + 1 : index + 4]
+        if first.opname == "GET_AWAITABLE":
+            index += 3
+        elif first.opname in _ATTRIBUTES and first.argval == "result" and others[0].opname in _CALLS:
+            index += 2
+        else:
+            return False
+    start = instructions[index].argval if instructions[index].opname == "SEND" else instructions[index].offset + 1
+    user = next(each for each in instructions if each.offset >= start and each.opname != "END_SEND")
+    if user.opname == "STORE_FAST":
+        return any("LOAD_FAST" in each.opname and user.argval in each.argrepr.split(", ") for each in instructions)
+    return user.opname.startswith(_USES) and not (user.opname.startswith("STORE_") and user.argval == "_")
 
 
 @lru_cache(maxsize=SITES_MAX)

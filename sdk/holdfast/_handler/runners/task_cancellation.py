@@ -37,6 +37,7 @@ from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.cancellation import PendingStop
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import MISTAKE_RULES
+from holdfast._handler.runners.awaited_work import is_cleaning_up
 from holdfast._handler.runners.blocks import CURRENT_BLOCK, Block
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.open_calls import OpenCall, OpenCalls
@@ -218,7 +219,8 @@ class TaskCancellation:
         assert request is not None, "ENDING_TASKS follows a cancellation"
         while not loop.paused and loop.newest_serial > self._reached_through:
             tasks = loop.live_tasks()
-            due = [task for task in self._unshielded_orphans(tasks, tasks) if task.request is None]
+            unreached = (task for task in self._unshielded_orphans(tasks, tasks) if task.request is None)
+            due = [task for task in unreached if not (task.is_told and is_cleaning_up(task))]  # as after a refusal
             if not due:
                 if all(task.request is not None for task in tasks.values()):
                     self._reached_through = loop.newest_serial

@@ -129,3 +129,33 @@ async def test_a_second_cancellation_ends_the_wait_for_a_step_that_cleanup_has_l
         await engine.settle()
         assert (await run.status()).status == "failed"
     assert ledger == ["tried"]
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_the_end_of_the_handler_does_not_cancel_a_task_again_whose_work_was_refused(replay):
+    service = Service("orders")
+
+    async def ship(ctx):
+        await ctx.sleep(7)
+        try:
+            await ctx.run(note, "shipped")
+        finally:
+            await ctx.sleep(20)
+            await ctx.run(note, "unlocked")
+
+    @service.handler
+    async def code(ctx: Context) -> None:
+        asyncio.create_task(ship(ctx))  # noqa: RUF006
+        try:
+            await ctx.sleep("1d")
+        finally:
+            await ctx.sleep(10)
+
+    ledger.clear()
+    async with Engine([service], replay=replay) as engine:
+        run = await engine.send(code)
+        await engine.settle()
+        await run.cancel()
+        with pytest.raises(TerminalError, match="cancelled"):
+            await run.result()
+    assert ledger == ["unlocked"]

@@ -139,6 +139,7 @@ class DiscoverResponse(_message.Message):
     SDK_FIELD_NUMBER: _builtins.int
     SERVICES_FIELD_NUMBER: _builtins.int
     HAS_CODEC_FIELD_NUMBER: _builtins.int
+    TYPES_FIELD_NUMBER: _builtins.int
     min_protocol_version: _builtins.int
     """of holdfast.protocol: 6"""
     max_protocol_version: _builtins.int
@@ -146,6 +147,8 @@ class DiscoverResponse(_message.Message):
     """e.g. "holdfast-python/0.11.0"; a node refuses that SDK before 0.10.0"""
     has_codec: _builtins.bool
     """see InvokeRequest.lacks_codec in ingress.proto"""
+    types: _builtins.str
+    """as RegisterRequest.types in worker.proto, where a worker declares them"""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceManifest]: ...
     def __init__(
@@ -156,10 +159,11 @@ class DiscoverResponse(_message.Message):
         sdk: _builtins.str = ...,
         services: _abc.Iterable[Global___ServiceManifest] | None = ...,
         has_codec: _builtins.bool = ...,
+        types: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_codec", b"has_codec", "max_protocol_version", b"max_protocol_version", "min_protocol_version", b"min_protocol_version", "sdk", b"sdk", "services", b"services"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_codec", b"has_codec", "max_protocol_version", b"max_protocol_version", "min_protocol_version", b"min_protocol_version", "sdk", b"sdk", "services", b"services", "types", b"types"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

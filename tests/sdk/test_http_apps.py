@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from base64 import b64decode, b64encode
+from dataclasses import make_dataclass
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -445,3 +446,22 @@ async def test_an_answer_that_came_with_the_request_does_not_start_a_later_step_
     await post(app, "/invoke/shop/order", [opening("", request_response=True) + answer])
     await app.close()
     assert done == ["a"]
+
+
+async def test_the_manifest_declares_the_types_that_the_code_names() -> None:
+    carts, kind, sent = VirtualObject("carts"), make_dataclass("Cart", [("total", int)]), list[Any]()
+
+    @carts.handler
+    async def show(ctx: ObjectContext) -> str:
+        return repr(await ctx.get("cart", kind))
+
+    async def receive() -> Any:
+        return {"type": "http.request"}
+
+    async def send(message: Any) -> None:
+        sent.append(message.get("body", b""))
+
+    app = asgi.app([carts], log_level=None)
+    await app({"type": "http", "method": "GET", "path": "/discover", "headers": []}, receive, send)
+    assert '"Cart":{"total":""}' in ep.DiscoverResponse.FromString(b"".join(sent)).types
+    await app.close()

@@ -74,6 +74,10 @@ class Manifest(Protocol):
     def has_codec(self) -> bool:
         """Whether the app encodes its values."""
 
+    @property
+    def types(self) -> str:
+        """The record types that the app's code names. A worker declares them in its registration instead."""
+
 
 class RegistrationOutcome(Enum):
     """The effect of a registration on the catalog; see the table in the module's docstring."""

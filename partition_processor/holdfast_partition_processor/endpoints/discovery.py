@@ -42,6 +42,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.features.endings import EXPIRES, unguarded
 from holdfast_proto.features.flow import BadFlow
+from holdfast_proto.features.workers import TYPES_CHARACTERS_MAX
 from holdfast_proto.features.workflow_messages import UPDATE_METADATA
 from holdfast_proto.http2.protocol import NotHttp2
 from holdfast_proto.names.namespaces import qualify
@@ -101,6 +102,7 @@ class Manifest(msgspec.Struct, frozen=True):
     http: HttpEndpoint | None = None
     """The HTTP settings of the endpoint; None if it uses gRPC sessions."""
     has_codec: bool = False
+    types: str = ""
 
 
 async def discover(
@@ -181,7 +183,9 @@ def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) ->
     _check_count("services", len(response.services), SERVICES_MAX)
     services = tuple(_service(service) for service in response.services)
     _check_unique("services", (service.name for service in services))
-    return Manifest(response.sdk[:SDK_CHARACTERS_MAX], low, high, services, http, response.has_codec)
+    if len(response.types) > TYPES_CHARACTERS_MAX:
+        raise DiscoveryError(f"types has more than {TYPES_CHARACTERS_MAX} characters")
+    return Manifest(response.sdk[:SDK_CHARACTERS_MAX], low, high, services, http, response.has_codec, response.types)
 
 
 def in_namespace(namespace: str, manifest: registration.Manifest) -> Manifest:
@@ -197,7 +201,7 @@ def in_namespace(namespace: str, manifest: registration.Manifest) -> Manifest:
 
     services = tuple(map(stored, manifest.services))
     low, high = manifest.min_protocol_version, manifest.max_protocol_version
-    return Manifest(manifest.sdk, low, high, services, manifest.http, manifest.has_codec)
+    return Manifest(manifest.sdk, low, high, services, manifest.http, manifest.has_codec, manifest.types)
 
 
 def _service(manifest: ep.ServiceManifest) -> Service:

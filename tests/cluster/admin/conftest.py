@@ -176,6 +176,7 @@ class FakeManifest:
     max_protocol_version: int = 6
     http: HttpEndpoint | None = None
     has_codec: bool = False
+    types: str = ""
 
 
 def service(name: str, kind: ServiceType = ServiceType.SERVICE, *handlers: str) -> Service:

@@ -1,11 +1,13 @@
 """State waits if a version would read it as another class, or its text as bytes. No signature names these classes."""
 
 import asyncio
-from dataclasses import make_dataclass
+from contextlib import asynccontextmanager
+from dataclasses import field, make_dataclass
 
 import pytest
 
-from holdfast import Client, ObjectContext, VirtualObject
+from benchmarks.harness.processes import free_ports
+from holdfast import Client, Endpoint, ObjectContext, VirtualObject
 from tests.cluster.workers.helpers import command, soon, worker
 from tests.cluster.workers.test_newer_fields import node  # noqa: F401 - a fixture
 
@@ -69,3 +71,33 @@ async def test_text_waits_on_a_release_that_has_bytes_in_its_place(node):  # noq
             await soon(lambda: "`data` of Scan as text" in node.done("invocations", "why", sent.id), "it waits")
         async with worker(node, "later-3", box("later", Text, lambda: Text(""))):
             assert await sent.result() == repr(Text("YWJj"))
+
+
+def wallet(*names):
+    return make_dataclass("Wallet", [(name, int, field(default=0)) for name in names])
+
+
+@pytest.mark.parametrize("is_in_place", [True, False])
+async def test_a_registered_app_waits_for_a_renamed_field_of_state_but_not_for_a_removed_one(node, is_in_place):  # noqa: F811
+    name, port = f"registered-{is_in_place}", free_ports(1)
+
+    @asynccontextmanager
+    async def app(kind):
+        bind = f"127.0.0.1:{port if is_in_place else free_ports(1)}"
+        async with Endpoint([box(name, kind, lambda: kind(5, 1))]).running(bind):
+            await command(node, "deployments", "register", bind)
+            yield
+
+    first, without_visits = wallet("credit", "visits"), wallet("credit")
+    async with Client(node.address) as client, asyncio.timeout(120):
+        for _ in range(2):  # During a rollout, a node may discover an old process again.
+            async with app(first):
+                await client.call_by_name(name, "keep", key="a")
+            async with app(without_visits):
+                assert await client.call_by_name(name, "show", False, key="a") == "Wallet(credit=5)"
+        async with app(wallet("balance")):
+            sent = await client.send_by_name(name, "show", False, key="a")
+            await soon(lambda: "`credit`" in node.done("invocations", "why", sent.id), "it waits")
+        async with app(without_visits):
+            await command(node, "invocations", "resume", sent.id, "--on", "latest")
+            assert await sent.result() == "Wallet(credit=5)"

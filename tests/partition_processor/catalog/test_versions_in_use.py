@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from holdfast_partition_processor.catalog.catalog import Catalog
-from holdfast_partition_processor.catalog.newer_fields import lost_by
+from holdfast_partition_processor.catalog.newer_fields import TYPES_METADATA, lost_by, newer_fields
 from holdfast_partition_processor.catalog.presence import Presence
 from holdfast_partition_processor.catalog.registration import (
     IncompatibleDeployment,
@@ -357,3 +357,10 @@ def test_the_previous_sdk_judges_an_older_job_by_its_declaration_if_no_version_t
     row = SimpleNamespace(target=target(), by=None, created_ms=1, execute_at_ms=0)
     journal = encode_frame(MessageType.INPUT, InputCommandMessage(declaration=declaration).SerializeToString())
     assert _is_foreign(row, journal, deployment, SimpleNamespace(varying_inputs=varying)) is is_foreign
+
+
+@pytest.mark.parametrize(("types", "lacked"), [('{"Card":{"number":""}}', ["Credit"]), ("", []), ("[", [])])
+def test_a_version_lacks_a_class_only_if_it_has_declared_its_own(types, lacked):
+    old = replace(version(1), metadata=((TYPES_METADATA, types),))
+    new = replace(version(2), metadata=((TYPES_METADATA, '{"Card":{"number":""},"Credit":{"cents":""}}'),))
+    assert [each.type for each in newer_fields([old, new]).get(old.id, ())] == lacked

@@ -147,6 +147,16 @@ async def test_a_narrow_read_goes_on_even_if_the_wide_class_is_renamed(wide, is_
     assert await read_by(reader, writer, "state", is_rollback=is_rollback) == repr(Summary(5))
 
 
+async def test_a_narrow_read_goes_on_after_the_rollback_of_an_input_that_was_renamed_and_extended():
+    reader, writer = release(Summary), release(Summary, Longer(5, "gift", 1))
+    for (_, other), kind in ((reader, Wide), (writer, Longer)):
+
+        @other.handler
+        async def take(ctx: Context, value: kind) -> None: ...
+
+    assert await read_by(reader, writer, "state", is_rollback=True) == repr(Summary(5))
+
+
 XY, YX = array("x", "y"), array("y", "x")
 Text, Binary = record("Scan", data=""), record("Scan", data=b"")
 TextModel, BinaryModel = (pydantic.create_model("Scan", data=(each, ...)) for each in (str, bytes))

@@ -3,6 +3,7 @@
 import asyncio
 import enum
 from dataclasses import field, make_dataclass
+from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 import pytest
@@ -132,7 +133,8 @@ async def test_a_value_is_read_without_loss_or_waits_for_code_that_fits(way, sen
     async def decline(ctx: Context, order: own.kind) -> None:
         raise TerminalError("declined")
 
-    async with Engine([*other.services, web], replay="never") as engine:
+    noon = datetime(2026, 3, 5, 12, tzinfo=UTC)  # The last hour must not reach the schedule's next run.
+    async with Engine([*other.services, web], replay="never", start=noon) as engine:
         if way == "schedule":
             await engine.schedule("daily", own.bill, every="1d", input=value)
             await engine.advance("1d")

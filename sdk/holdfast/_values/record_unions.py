@@ -54,7 +54,7 @@ def is_discriminated(union: Sequence[type], sent: Mapping[str, Any]) -> bool:
 
 def _tags_of(kind: Any) -> dict[str, list[Any]]:
     """Return the values of each field that is a `Literal`, and a struct's tag."""
-    if issubclass(kind, msgspec.Struct) and (name := kind.__struct_config__.tag_field):
+    if msgspec.Struct in kind.__mro__ and (name := kind.__struct_config__.tag_field):
         return {name: [kind.__struct_config__.tag]}
     hints: dict[str, Any] = {}
     if is_model(kind):

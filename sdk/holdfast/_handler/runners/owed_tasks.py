@@ -106,7 +106,9 @@ class OwedTasks:
         if task.serial in self._told:
             self._told.remove(task.serial)
             return True
-        if (
+        if asyncio.current_task(self._loop) is not None and not self._waits_in_cleanup(task):
+            self._owed.pop(task.serial, None)  # Code that cancels a task does not need its work.
+        elif (
             is_first
             and task.serial not in self._due
             and self._may_clean_up(task)

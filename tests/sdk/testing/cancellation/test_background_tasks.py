@@ -1,11 +1,15 @@
 """The cleanup of a cancelled handler may need its background tasks, which begin nothing unless it waits for them."""
 
 import asyncio
+import threading
+from contextlib import suppress
 
 import pytest
 
 from holdfast import Context, RetryPolicy, Service, TerminalError
-from holdfast.testing import Engine
+from holdfast.testing import Engine, _driver
+from tests.sdk.testing.step_tools import pass_time
+from tests.waiting import until
 
 ledger = []
 
@@ -156,6 +160,44 @@ async def test_the_end_of_the_handler_does_not_cancel_a_task_again_whose_work_wa
         run = await engine.send(code)
         await engine.settle()
         await run.cancel()
+        with pytest.raises(TerminalError, match="cancelled"):
+            await run.result()
+    assert ledger == ["unlocked"]
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_cleanup_can_cancel_a_task_that_has_got_a_late_success(replay, monkeypatch):
+    monkeypatch.setattr(_driver, "CLEANUP_SECONDS_MAX", 600)  # The engine's short limit would end the wait.
+    service, is_pinging, answers = Service("orders"), threading.Event(), threading.Event()
+
+    def ping() -> None:
+        is_pinging.set()
+        answers.wait(20)
+
+    async def keep_alive(ctx):
+        await ctx.run(ping)
+        for _ in range(3):
+            await ctx.sleep(1)
+            await ctx.run(note, "pinged again")
+
+    @service.handler
+    async def code(ctx: Context) -> None:
+        task = asyncio.create_task(keep_alive(ctx))
+        try:
+            await ctx.sleep("1d")
+        finally:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+            await ctx.run(note, "unlocked")
+
+    ledger.clear()
+    async with Engine([service], replay=replay) as engine:
+        run = await engine.send(code)
+        await until(is_pinging.is_set)
+        await engine.cancel(run.id)
+        await pass_time(engine, 1)
+        answers.set()
         with pytest.raises(TerminalError, match="cancelled"):
             await run.result()
     assert ledger == ["unlocked"]

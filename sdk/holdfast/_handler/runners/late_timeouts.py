@@ -2,7 +2,7 @@
 
 A timeout may pass while Holdfast holds the handler back: in a cancellation's wait for a step, or when no worker runs
 it. The handler then comes to its cleanup with the timeout already due. So the tasks that clean up defer their
-cancellation until that cleanup has ended.
+cancellation until that cleanup has ended. That also applies if a cancellation's wait has used up only part of the time.
 
 Only the attempt knows whether a step has begun. So the sleep that limits the deferral also records that decision.
 """
@@ -48,9 +48,11 @@ def defer_for_cleanup(loop: TaskLoop, clock: HandlerClock, owner: object, set_at
     if not cleanup:
         return
     name = f"{WAIT_STEP_PREFIX}cleanup under timeout {completion_id})"
+    cancellation = loop.invocation.cancellation
+    has_lost_time = cancellation.stop is not None and completion_id < cancellation.cleanup_from
     has_begun = all(_has_begun(future, loop) for work in cleanup.values() for future in work)
     with suppress(AttemptStopped):  # The journal keeps the reason, and the attempt ends with it.
-        if clock.is_next_sleep(name, if_new=not has_begun):
+        if clock.is_next_sleep(name, if_new=has_lost_time or not has_begun):
             readers = {id(awaited_future(task)): task for task in tasks}
             clock.start_limit(DEFERRAL_MS_MAX, _Deferral(loop, {it: readers.get(id(it)) for it in cleanup}), name)
 

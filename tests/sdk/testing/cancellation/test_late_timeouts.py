@@ -137,6 +137,34 @@ async def test_cleanup_runs_although_the_timeout_has_passed_in_a_cancellations_w
     assert bank.ledger == ["paid", "released"]
 
 
+async def test_a_timeout_that_a_cancellations_wait_has_nearly_used_up_spares_the_cleanup():
+    is_releasing, is_released = threading.Event(), threading.Event()
+
+    async def release_slowly() -> None:
+        is_releasing.set()
+        await until(is_released.is_set)
+        await note("released")
+
+    async def body(ctx):
+        try:
+            await ctx.run(pay)
+        finally:
+            await ctx.run(release_slowly)
+
+    services, handler = served(under_timeout, body)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(bank.is_asked.is_set)
+        await engine.cancel(run.id)
+        await pass_time(engine, 2)
+        bank.answers.set()
+        await until(is_releasing.is_set)
+        await pass_time(engine, 2)
+        is_released.set()
+        await asyncio.gather(run.result(), return_exceptions=True)
+    assert bank.ledger == ["paid", "released"]
+
+
 async def test_two_timeouts_that_have_passed_do_not_hide_the_cancellation():
     async def limit(ctx, body):
         try:

@@ -110,6 +110,7 @@ async def with_flag(ctx):
     finally:
         if token:
             await ctx.sleep(1)
+            await ctx.sleep(1)
             await asyncio.shield(ctx.call(record, token))
 
 
@@ -232,6 +233,15 @@ async def by_a_new_task(ctx):
         await asyncio.gather(by_call(ctx), ship())
 
 
+async def in_fallback(ctx):
+    try:
+        raise TerminalError("no carrier")
+    except TerminalError:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(line(ctx))
+            await ctx.signal("never", bool)
+
+
 async def in_background(ctx):
     await asyncio.wait([asyncio.create_task(line(ctx))])
 
@@ -265,7 +275,7 @@ async def end_of(engine, handler):
 
 FORMS = [
     *(with_flag, with_send, with_clause, with_generator, with_class, with_stack, locked_by_a_task),
-    *(in_group, in_gather, in_awaited_task, around_a_task, by_a_new_task, in_background),
+    *(in_group, in_gather, in_awaited_task, around_a_task, by_a_new_task, in_fallback, in_background),
 ]
 
 
@@ -310,6 +320,30 @@ async def test_the_cleanup_comes_after_all_of_the_steps():
         store.answers.set()
         await asyncio.gather(run.result(), return_exceptions=True)
     assert store.ledger == ["locked sooner", "locked", "unlocked"]
+
+
+async def test_the_wait_does_not_stop_the_step_of_cleanup_that_is_under_way():
+    async def release() -> None:
+        await until(store.is_stuck.is_set)
+        await note("released")
+
+    async def cleaning(ctx):
+        try:
+            await asyncio.sleep(0)
+        finally:
+            await ctx.run(release)
+
+    async def part(ctx):
+        await asyncio.gather(line(ctx), cleaning(ctx))
+
+    services, handler = served(part)
+    async with Engine(services, replay="never") as engine:
+        run = await ended_handler(engine, handler)
+        store.is_stuck.set()
+        await until(lambda: store.ledger)
+        store.answers.set()
+        await asyncio.gather(run.result(), return_exceptions=True)
+    assert store.ledger == ["released", "locked", "unlocked"]
 
 
 async def hang() -> str:

@@ -62,7 +62,11 @@ class LeftSteps:
 
     def hold_back(self, issued: list[Step], clock: HandlerClock) -> None:
         """Let each of the ``issued`` steps begin after the left ones that it must not overtake."""
-        self._left = {step for step in self._left if step.phase in (ISSUED, RUNNING) and not step.is_left_behind}
+        unfinished = {step for step in self._left if step.phase in (ISSUED, RUNNING)}
+        self._left = {step for step in unfinished if not step.is_left_behind}
+        if self._left != unfinished:  # A cancellation has stopped waiting for a step, so nothing else waits either.
+            for waiting in [*self._limits.values()]:
+                self._end_wait(waiting)
         awaited: dict[Handling, frozenset[int]] = {}
         followers: list[Step] = []
         for step in issued:

@@ -25,6 +25,8 @@ def without_logs_of_failed_attempts(caplog):
         ("deadline", ["do", "undo"], 408),
         ("caller", ["do", "undo"], 408),
         ("failure", ["do", "reset"], 500),
+        ("left_task", ["do", "undo"], 500),
+        ("cleanup", ["do", "undo"], 500),
         ("key", ["do", "next"], 500),
     ],
 )

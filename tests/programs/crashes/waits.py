@@ -1,7 +1,7 @@
 """Crashes a run at every boundary while something waits for the thread of its step.
 
-The waits are those of a cancellation, a deadline, a caller's deadline, a run that has failed beside the step, and the
-next run on its key.
+The waits are those of a cancellation, a deadline, a caller's deadline, a run that has failed beside the step, its
+cleanup, that of a task which it leaves, and the next run on its key.
 """
 
 from __future__ import annotations
@@ -82,6 +82,25 @@ class Run:
     async def failure(self, ctx: Context) -> None:
         await asyncio.gather(ctx.run(self._charge), ctx.run(self._refuse))
 
+    async def left_task(self, ctx: Context) -> None:
+        async def line() -> None:
+            await ctx.run(self._charge)
+            try:
+                await ctx.sleep(10 * THREAD_SECONDS)
+            finally:
+                await ctx.run(self._request, "undo")
+
+        await asyncio.gather(line(), ctx.run(self._refuse))
+
+    async def cleanup(self, ctx: Context) -> None:
+        charge = ctx.run(self._charge)
+        try:
+            await asyncio.gather(charge, ctx.run(self._refuse))
+        except TerminalError:
+            if charge.done():
+                await ctx.run(self._request, "undo")
+            raise
+
     async def key(self, ctx: Context) -> None:
         ctx.send(self._next)
         await ctx.step(timeout=STOP_SECONDS, retry=RetryPolicy(max_attempts=1))(self._charge)
@@ -157,6 +176,8 @@ class Run:
         is_charged = [verb for verb in verbs if verb in ("do", "undo")][-1:] == ["do"]
         if knows_of_charge and is_charged != (self.error is None):
             yield "half done"
+        if wait in ("left_task", "cleanup") and has_kept_app and is_charged:
+            yield "the charge was not refunded"
         if wait == "failure":
             before, after = verbs[: verbs.index("reset")], verbs[verbs.index("reset") :]
             if "do" in before and "do" in after:
@@ -167,7 +188,7 @@ class Run:
             yield "the next run never came"
 
 
-WAITS = ("cancellation", "deadline", "caller", "failure", "key")
+WAITS = ("cancellation", "deadline", "caller", "failure", "left_task", "cleanup", "key")
 
 
 def play(crash: WaitCrash) -> Run:

@@ -31,7 +31,8 @@ WAIT_STEP_PREFIX = "(wait for "
 
 Journals record nothing else about that, and replay compares names, so the wording is fixed."""
 RUNNING_STEPS_WAIT = f"{WAIT_STEP_PREFIX}running steps)"
-"""The step in which a cancellation, or a failing handler, waits for the running steps. Those may have done a part."""
+"""The step in which a cancellation, or a handler's end, waits for the steps that it has stopped. Those may have done a
+part."""
 CANCELLED_CALLS_WAIT = f"{WAIT_STEP_PREFIX}cancelled calls)"
 """The sleep that limits a cancellation's wait for the calls that it has cancelled. It stays open if they end first."""
 

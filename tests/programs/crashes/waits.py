@@ -93,13 +93,10 @@ class Run:
         await asyncio.gather(line(), ctx.run(self._refuse))
 
     async def cleanup(self, ctx: Context) -> None:
-        charge = ctx.run(self._charge)
         try:
-            await asyncio.gather(charge, ctx.run(self._refuse))
-        except TerminalError:
-            if charge.done():
-                await ctx.run(self._request, "undo")
-            raise
+            await self.failure(ctx)
+        finally:
+            await ctx.run(self._request, "undo")
 
     async def key(self, ctx: Context) -> None:
         ctx.send(self._next)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import starmap
 from traceback import walk_tb
 from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -21,7 +20,6 @@ from holdfast._handler.runners.control_flow import (
     catching_lines,
     cleans_up,
     handler_lines,
-    handles_with_work,
     leads_to_cleanup,
     may_catch,
     raising_lines,
@@ -158,13 +156,6 @@ def leaves_frames(error: BaseException, frames: Sequence[FrameType]) -> bool:
         for frame, offset in [*outer, (trace.tb_frame, trace.tb_lasti)]
         if OWNERS[frame.f_code.co_filename] is not None and frame.f_code.co_qualname not in _GENERATOR_EXITS
     )
-
-
-def ends_after_cleanup(coroutine: Any) -> bool:
-    """Return whether an error at its wait would pass through cleanup that awaits or sends, and end the coroutine."""
-    frames = [frame for frame in waiting_frames(coroutine) if OWNERS[frame.f_code.co_filename] is not None]
-    places = [(frame.f_code, frame.f_lasti) for frame in frames]
-    return any(starmap(handles_with_work, places)) and not any(starmap(may_catch, places))
 
 
 def interrupted_cleanup(error: BaseException) -> str:

@@ -191,20 +191,11 @@ def leads_to_cleanup(code: CodeType, offset: int) -> bool:
     is_exit = {each for each in later if found.openings[each].opname == "WITH_EXCEPT_START"}
     exits = is_exit.difference(found.handlers_around(offset))
     lines = found.lines({each for each in later - is_exit if found.takes_cancellation(each)})
-    work = filter(_is_work, found.instructions)
-    return any(_line_of(each) in lines or found.targets.get(each.offset) in exits for each in work)
-
-
-@lru_cache(maxsize=1_024)
-def handles_with_work(code: CodeType, offset: int) -> bool:
-    """Return whether an error here may enter a ``finally`` block or a clause that awaits or sends."""
-    found = _Handlers(code)
-    lines = found.lines({*found.handlers_around(offset)})
-    return any(_line_of(each) in lines for each in filter(_is_work, found.instructions))
-
-
-def _is_work(instruction: dis.Instruction) -> bool:
-    return instruction.opname == "GET_AWAITABLE" or instruction.argval == "send"
+    return any(
+        (each.opname == "GET_AWAITABLE" or each.argval == "send")
+        and (_line_of(each) in lines or found.targets.get(each.offset) in exits)
+        for each in found.instructions
+    )
 
 
 @lru_cache(maxsize=1_024)

@@ -4,9 +4,6 @@ asyncio lets the other parts of a ``gather`` go on, so a charge among them could
 the cleanup only waited for their running steps, each coroutine would go on to its next step meanwhile. So they begin
 nothing more. That is done only if no clause or ``with`` can catch the error: the end of the run would drop them anyway.
 
-If the handler's own frames show such cleanup, it begins only after those steps, since it may decide from their results
-what to refund.
-
 A task that the handler has created itself is left to the handler, which may await it in its cleanup.
 """
 
@@ -19,16 +16,10 @@ from typing import Any
 
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.rules import GIVING_UP_RULES
-from holdfast._handler.runners.cleanup_code import (
-    CleanupTest,
-    ends_after_cleanup,
-    leaves_frames,
-    running_cleanup,
-    running_frames,
-)
+from holdfast._handler.runners.cleanup_code import CleanupTest, leaves_frames, running_cleanup, running_frames
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.tasks import DurableTask
-from holdfast_proto.system.asyncio_internals import awaited_future, gathered_futures
+from holdfast_proto.system.asyncio_internals import gathered_futures
 
 _RUN_TASKS = InvocationLoop.run.__code__
 
@@ -44,8 +35,6 @@ def note_failed_gather(loop: InvocationLoop, unfinished: list[asyncio.Future[Any
             loop.on_task = gathers.note_task
         if isinstance(cancellation.guard, FailedGathers):
             cancellation.guard.add(rest)
-    if isinstance(cancellation.guard, FailedGathers) and not cancellation.delivered:
-        cancellation.guard.delay_cleanup()
 
 
 def _steps_and_coroutines(futures: Iterable[asyncio.Future[Any]]) -> Iterator[asyncio.Future[Any]]:
@@ -67,19 +56,6 @@ class FailedGathers:
         for future in rest:
             self._rest[future] = None
             future.add_done_callback(lambda done: self._rest.pop(done, None))
-
-    def delay_cleanup(self) -> None:
-        """Call this when a ``gather`` has failed, which may be the one that the main task awaits."""
-        main = self._loop.main_task
-        if main is not None and (awaited := awaited_future(main)) is not None and awaited.done():
-            main.delay_next_error(self._wait_before_cleanup)
-
-    def _wait_before_cleanup(self, error: BaseException) -> asyncio.Future[None] | None:
-        loop, attempt = self._loop, self._loop.invocation.active_attempt
-        is_final = isinstance(error, Exception) and final_cause(error, loop.invocation.rules) is not None
-        if attempt is not None and is_final and ends_after_cleanup(loop.handler_coroutine) and self._stop():
-            return attempt.await_left()
-        return None
 
     def __call__(self) -> None:
         task = asyncio.current_task(self._loop)
@@ -104,9 +80,8 @@ class FailedGathers:
         if is_final and running_cleanup(_RUN_TASKS) and leaves_frames(error, running_frames(_RUN_TASKS)):
             self._stop()
 
-    def _stop(self) -> bool:
-        """Return whether any steps were among them."""
-        rest, self._rest, completions, has_steps = self._rest, {}, self._loop.completions, False
+    def _stop(self) -> None:
+        rest, self._rest, completions = self._rest, {}, self._loop.completions
         for serial, task in self._loop.live_tasks().items():
             if not task.is_cleanup and (task in rest or task.creator in self._stopped):
                 self._stopped.add(serial)
@@ -114,6 +89,5 @@ class FailedGathers:
         for number in completions.open_steps():
             future = waiters[number].future_of_step()
             if not future.is_cleanup and (future in rest or future.task in self._stopped):
-                future.is_of_failing_run = has_steps = True
+                future.is_of_failing_run = True
                 completions.leave(number)
-        return has_steps

@@ -405,10 +405,6 @@ class InvocationLoop(CustomLoop):
     # ---------------------------------------------------------------- about the loop
 
     @property
-    def main_task(self) -> DurableTask[Any] | None:
-        return cast("DurableTask[Any] | None", self._main)
-
-    @property
     def handler_coroutine(self) -> Any:
         """The coroutine of the handler's main task, for source locations; None once the loop is closed."""
         return None if self._main is None else self._main.get_coro()

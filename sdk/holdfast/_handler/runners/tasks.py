@@ -108,29 +108,6 @@ class TaskCoroutine(msgspec.Struct, eq=False):
 
         self.send, self.throw = send, throw
 
-    def delay_next_error(self, gate_of: Callable[[BaseException], asyncio.Future[None] | None]) -> None:
-        """Raise it only after the future that ``gate_of`` returns, if any. A later error takes its place."""
-        coroutine = self.coroutine
-
-        def resume(error: BaseException) -> Any:
-            self.send, self.throw = coroutine.send, coroutine.throw
-            try:
-                return coroutine.throw(error)
-            finally:
-                del error  # Its traceback holds this frame.
-
-        def throw(error: BaseException) -> Any:
-            try:
-                if (gate := gate_of(error)) is None:
-                    return resume(error)
-                held = [error]
-                self.send, self.throw = lambda _: resume(held.pop()), resume
-                return next(gate.__await__())
-            finally:
-                del error  # as above
-
-        self.throw = throw
-
     def close(self) -> None:
         self.coroutine.close()
 
@@ -287,9 +264,6 @@ class DurableTask(asyncio.Task[T]):
             return resume(value) if gate is None else next(gate.__await__())
 
         steps.send = send
-
-    def delay_next_error(self, gate_of: Callable[[BaseException], asyncio.Future[None] | None]) -> None:
-        cast("TaskCoroutine", super().get_coro()).delay_next_error(gate_of)
 
     def _miss(self, request: CancelRequest, awaited: object) -> None:
         self.has_missed = True

@@ -12,8 +12,7 @@ from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
 from holdfast._handler.steps.attempt.left_steps import LeftSteps
 from holdfast.testing import Engine, _driver
-from holdfast_proto.journal.journal_commands import RUNNING_STEPS_WAIT
-from tests.sdk.testing.step_tools import detail_of, pass_time
+from tests.sdk.testing.step_tools import pass_time
 from tests.waiting import until
 
 SECONDS_MAX = 20
@@ -160,13 +159,8 @@ def served(code):
     return [service, banks], service.handler(name="code")(code)
 
 
-def is_waiting(engine, run):
-    """Return whether the cleanup has begun, or waits for its beginning."""
-    return bank.is_cleaning_up or any(each.name == RUNNING_STEPS_WAIT for each in detail_of(engine, run.id).journal)
-
-
-async def answer_after_cleanup_could_have_run(engine, run):
-    await until(lambda: is_waiting(engine, run) and bank.is_asked.is_set())
+async def answer_after_cleanup_could_have_run(engine):
+    await until(lambda: bank.is_cleaning_up and bank.is_asked.is_set())
     await pass_time(engine, 2)
     bank.answers.set()
 
@@ -175,7 +169,7 @@ async def ledger_of(code, **options):
     services, handler = served(code)
     async with Engine(services, **options) as engine:
         run = await engine.send(handler)
-        await answer_after_cleanup_could_have_run(engine, run)
+        await answer_after_cleanup_could_have_run(engine)
         with pytest.raises(TerminalError, match="declined"):
             await run.result()
         await engine.advance(1)
@@ -204,45 +198,6 @@ async def test_each_kind_of_cleanup_stops_the_coroutines(cleanup):
         await cleanup(ctx, gather_coroutines, by_step)
 
     assert await ledger_of(code, replay="never") == ["charged", "refunded"]
-
-
-class Declined(TerminalError):
-    pass
-
-
-@pytest.mark.parametrize("replay", ["always", "never"])
-@pytest.mark.parametrize("cancellations", [0, 1])
-async def test_the_cleanup_sees_the_charge_that_was_running(replay, cancellations):
-    async def code(ctx: Context) -> None:
-        async def line():
-            await ctx.run(charge)
-            paid.append("refunded")
-            await ctx.run(note, "shipped")
-
-        async def check():
-            with suppress(TerminalError):
-                await reserve(ctx)
-            raise Declined("declined")
-
-        paid = []
-        try:
-            await asyncio.gather(line(), check())
-        except Declined:
-            for each in paid:
-                await ctx.run(note, each)
-            raise
-
-    services, handler = served(code)
-    async with Engine(services, replay=replay) as engine:
-        run = await engine.send(handler)
-        await until(lambda: is_waiting(engine, run))
-        for _ in range(cancellations):
-            await engine.cancel(run.id)
-        await pass_time(engine, 2)
-        bank.answers.set()
-        with pytest.raises(TerminalError, match="declined"):
-            await run.result()
-    assert bank.ledger == ["charged", "refunded"]
 
 
 async def test_a_stopped_coroutine_cleans_up_but_takes_no_fallback():
@@ -373,20 +328,34 @@ async def test_a_journal_of_earlier_rules_keeps_its_order(monkeypatch):
     assert bank.ledger == ["refunded", "charged", "charged again"]
 
 
-@pytest.mark.parametrize("way_out", ["limit", "cancellations"])
-@pytest.mark.parametrize("cleanup", [in_finally, in_exit])
-async def test_a_hung_step_does_not_keep_the_call_back_for_good(way_out, cleanup, monkeypatch):
+@pytest.mark.parametrize("way_out", ["limit", "cancellation"])
+async def test_a_hung_step_does_not_keep_the_call_back_for_good(way_out, monkeypatch):
     if way_out == "limit":
         monkeypatch.setattr(LeftSteps, "_wait_seconds", lambda *_: 0.01)
 
     async def code(ctx: Context) -> None:
-        await cleanup(ctx, gather_coroutines, by_call)
+        await in_finally(ctx, gather_coroutines, by_call)
 
     services, handler = served(code)
     async with Engine(services, replay="never") as engine:
         run = await engine.send(handler)
-        await until(lambda: is_waiting(engine, run))
-        for _ in range(2 if way_out == "cancellations" else 0):
+        await until(lambda: bank.is_cleaning_up)
+        if way_out == "cancellation":
+            await run.cancel()
+        await until(lambda: bank.ledger)
+        assert bank.ledger == ["refunded"]
+        bank.answers.set()
+
+
+async def test_a_second_cancellation_ends_the_wait_of_a_step_in_the_cleanup():
+    async def code(ctx: Context) -> None:
+        await in_finally(ctx, gather_coroutines, by_step)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await until(lambda: bank.is_cleaning_up)
+        for _ in range(2):
             await run.cancel()
             await pass_time(engine, 1)
         await until(lambda: bank.ledger)
@@ -437,7 +406,7 @@ async def test_a_cancellation_during_the_cleanup_lets_the_rest_begin_nothing(cle
     services, handler = served(code)
     async with Engine(services) as engine:
         run = await engine.send(handler)
-        await until(lambda: is_waiting(engine, run))
+        await until(lambda: bank.is_cleaning_up)
         await pass_time(engine, 2)
         await engine.cancel(run.id)
         await pass_time(engine, 2)

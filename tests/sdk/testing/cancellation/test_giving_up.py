@@ -464,11 +464,10 @@ async def test_cleanup_begins_before_a_timeout_could_give_it_up():
         await asyncio.Event().wait()
 
     async def code(ctx: Context) -> None:
-        with suppress(TerminalError):  # Otherwise the whole block would wait, and so would its timeout.
-            try:
-                await failed_gather(ctx, endless)
-            finally:
-                await asyncio.wait_for(ctx.run(note, "released"), 0.1)
+        try:
+            await failed_gather(ctx, endless)
+        finally:
+            await asyncio.wait_for(ctx.run(note, "released"), 0.1)
 
     services, handler = served(code)
     async with Engine(services, replay="never") as engine:

@@ -28,7 +28,7 @@ from holdfast._handler.journal.rules import ARGUMENT_RULES, PLACEHOLDER_RULES
 from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.framework_runs import FRAMEWORK_RUN
-from holdfast._handler.runners.handling import Handling, present_handling
+from holdfast._handler.runners.handling import present_handling
 from holdfast._handler.runners.runner import DurableFuture, Runner
 from holdfast._handler.sameness.marks import arguments_field, identity_field
 from holdfast._handler.steps.model.at_most_once import decode_failure
@@ -233,19 +233,6 @@ class StepIssuer(msgspec.Struct, eq=False):
         if self.new_steps and self.new_steps[-1].future is future:
             self.new_steps[-1].limit_wait()
         journal.completions.wait(future.step_id, WatchedWaiter(future, lambda _: None, awaited=True))
-        return future
-
-    def start_cleanup_wait(self) -> DurableFuture[None] | None:
-        """Issue a step that does nothing, and waits as the first step of cleanup would; see `left_steps`.
-
-        Return None if the journal refuses it."""
-        try:
-            future = cast("DurableFuture[None]", self.start_empty(RUNNING_STEPS_WAIT))
-        except AttemptStopped:
-            return None
-        future.is_cleanup = True
-        if self.new_steps and self.new_steps[-1].future is future:
-            self.new_steps[-1] = msgspec.structs.replace(self.new_steps[-1], handling=Handling.CLEANUP, around=None)
         return future
 
     def abandon(self, steps: Iterable[int]) -> Future[None] | None:

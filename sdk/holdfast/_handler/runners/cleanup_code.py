@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from traceback import walk_tb
 from types import AsyncGeneratorType, CodeType, FrameType, FunctionType, MethodType
 from typing import Any, NamedTuple
@@ -24,12 +24,13 @@ from holdfast._handler.runners.control_flow import (
     may_catch,
     raising_lines,
 )
+from holdfast._handler.runners.exits import EXITS, GENERATOR_EXITS, passes_errors
 
-_EXITS = ("__exit__", "__aexit__")
-_GENERATOR_EXITS = ("_GeneratorContextManager.__exit__", "_AsyncGeneratorContextManager.__aexit__")
-"""These methods of contextlib let an error pass unless their generator catches it."""
 _FRAMEWORKS = ("anyio", "pydantic_ai", "pydantic_graph")
 """The packages that do ordinary work in their exits, besides those whose frames an adapter skips."""
+
+Place = tuple[FrameType, int | None]
+"""A frame and one of its lines."""
 
 CODES_MAX = 10_000
 """Most code objects whose cleanup is cached; the cache is cleared when it is full."""
@@ -45,7 +46,7 @@ class CleanupCall(NamedTuple):
     @staticmethod
     def among(frames: Sequence[FrameType]) -> CleanupCall | None:
         for index, frame in enumerate(frames):
-            if frame.f_code.co_name in _EXITS or _is_in_cleanup_block(frame):
+            if frame.f_code.co_name in EXITS or _is_in_cleanup_block(frame):
                 return CleanupCall(frame, (frames[0], *((each.f_code, each.f_lasti) for each in frames[:index])))
         return None
 
@@ -82,7 +83,7 @@ def running_cleanup(outermost: CodeType) -> CleanupCall | None:
     while frame is not None and (code := frame.f_code) is not outermost:
         if OWNERS[code.co_filename] is not None:
             is_in_block = is_in_block or _is_in_cleanup_block(frame)
-            has_exit = has_exit or code.co_name in _EXITS
+            has_exit = has_exit or code.co_name in EXITS
         frame = frame.f_back
     if frame is None or not (is_in_block or has_exit):  # The frames beyond the handler's would differ on replay.
         return None
@@ -109,7 +110,7 @@ def has_cleanup_ahead(coroutine: Any) -> bool:
         if OWNERS[code.co_filename] is not None and (
             cleans_up(code, frame.f_lasti)
             or frame.f_lineno in handler_lines(code, only_finally=False)
-            or code.co_name in _EXITS
+            or code.co_name in EXITS
             or any(map(_is_own_exit, gc.get_referents(awaitable)))
         ):
             return True
@@ -126,7 +127,7 @@ def may_need_result(coroutine: Any) -> bool:
     )
 
 
-def _is_own_exit(value: object, names: Sequence[str] = _EXITS) -> bool:
+def _is_own_exit(value: object, names: Sequence[str] = EXITS) -> bool:
     """A frame's stack holds the exits of its open ``with`` blocks. Those of a semaphore or a hold undo nothing."""
     function = value.__func__ if type(value) is MethodType else value
     if type(function) is not FunctionType or function.__name__ not in names:
@@ -145,16 +146,21 @@ def is_leaving(frames: Sequence[FrameType]) -> bool:
     return is_handling(frames) or any(map(_is_exit_of_framework, frames))
 
 
-def leaves_frames(error: BaseException, frames: Sequence[FrameType]) -> bool:
+def passing_places(coroutine: Any) -> set[Place]:
+    """Return the places at which a coroutine waits, and whose ``with`` blocks catch no error."""
+    return {(frame, frame.f_lineno) for each, frame in _awaited_chain(coroutine) if passes_errors(each, frame)}
+
+
+def leaves_frames(error: BaseException, frames: Sequence[FrameType], passing: Container[Place]) -> bool:
     """Return whether the error is handled in one of these frames, outermost first, and none of them can catch it."""
     trace = error.__traceback__
     if trace is None or trace.tb_frame not in frames:
         return False
-    outer = [(frame, frame.f_lasti) for frame in frames[: frames.index(trace.tb_frame)]]
+    outer = [(frame, frame.f_lasti, frame.f_lineno) for frame in frames[: frames.index(trace.tb_frame)]]
     return not any(
-        may_catch(frame.f_code, offset)
-        for frame, offset in [*outer, (trace.tb_frame, trace.tb_lasti)]
-        if OWNERS[frame.f_code.co_filename] is not None and frame.f_code.co_qualname not in _GENERATOR_EXITS
+        may_catch(frame.f_code, offset, counts_with=(frame, line) not in passing)
+        for frame, offset, line in [*outer, (trace.tb_frame, trace.tb_lasti, trace.tb_lineno)]
+        if OWNERS[frame.f_code.co_filename] is not None and frame.f_code.co_qualname not in GENERATOR_EXITS
     )
 
 
@@ -162,13 +168,13 @@ def interrupted_cleanup(error: BaseException) -> str:
     """Return the place of the user's ``finally`` block or exit in which the error was raised, or else ""."""
     for frame, line in reversed([*walk_tb(error.__traceback__)]):
         code = frame.f_code
-        if OWNERS[code.co_filename] and (code.co_name in _EXITS or line in handler_lines(code, only_finally=True)):
+        if OWNERS[code.co_filename] and (code.co_name in EXITS or line in handler_lines(code, only_finally=True)):
             return f"{code.co_filename}:{line}, in {code.co_name}"
     return ""
 
 
 def _is_exit_of_sdk(frame: FrameType) -> bool:
-    return frame.f_code.co_name in _EXITS and _package_of(frame) == "holdfast"
+    return frame.f_code.co_name in EXITS and _package_of(frame) == "holdfast"
 
 
 def _is_in_cleanup_block(frame: FrameType) -> bool:
@@ -198,7 +204,7 @@ def _is_in_exit(frames: Sequence[FrameType]) -> bool:
     A task group's exit waits for ordinary work, and agent frameworks call tools in theirs."""
     is_leaving = False
     for frame, inner in zip(frames, [*frames[1:], None], strict=True):
-        is_exit = frame.f_code.co_name in _EXITS
+        is_exit = frame.f_code.co_name in EXITS
         if _package_of(frame) == "contextlib":  # It only passes the exit on, to a generator or another manager.
             is_leaving = is_leaving or is_exit
             continue
@@ -210,7 +216,7 @@ def _is_in_exit(frames: Sequence[FrameType]) -> bool:
 
 
 def _is_exit_of_framework(frame: FrameType) -> bool:
-    return frame.f_code.co_name == "leave_group" or (frame.f_code.co_name in _EXITS and _is_of_framework(frame))
+    return frame.f_code.co_name == "leave_group" or (frame.f_code.co_name in EXITS and _is_of_framework(frame))
 
 
 def _is_of_framework(frame: FrameType) -> bool:

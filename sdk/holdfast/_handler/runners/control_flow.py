@@ -157,19 +157,40 @@ def clause_entries(code: CodeType, offset: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=1_024)
-def may_catch(code: CodeType, offset: int) -> bool:
+def may_catch(code: CodeType, offset: int, *, counts_with: bool = True) -> bool:
     """Return whether the code may go on after an error here: through a clause, a ``with``, or a jump out of
     ``finally``."""
     found, instructions = _Handlers(code), {each.offset: each for each in dis.Bytecode(code)}
     for entry in found.entries_around(offset):
         handler = found.entries[entry]
         if found.openings[handler].opname == "WITH_EXCEPT_START":
-            return True
+            if counts_with:
+                return True
+            continue
         if any(found.clauses(handler, ())) and not found.lines({handler}) <= raising_lines(code):
             return True
         for at in _reachable([entry], _edges(instructions)):
             if instructions[at].opname.startswith("RETURN") or entry in found.entries_around(at):
                 return True
+    return False
+
+
+@lru_cache(maxsize=1_024)
+def count_open_withs(code: CodeType, offset: int) -> int:
+    found = _Handlers(code)
+    handlers = (found.entries[entry] for entry in found.entries_around(offset))
+    return sum(found.openings[handler].opname == "WITH_EXCEPT_START" for handler in handlers)
+
+
+@lru_cache(maxsize=1_024)
+def may_return_true(code: CodeType) -> bool:
+    """Return whether the code has a ``return`` of anything but a false constant."""
+    for before, each in pairwise(dis.Bytecode(code)):
+        value = each if each.opname == "RETURN_CONST" else before
+        is_constant = value.opname.endswith(("_CONST", "_CONSTANT")) and value.argrepr in ("None", "False")
+        is_return = each.opname in ("RETURN_VALUE", "RETURN_CONST")
+        if is_return and (not is_constant or (each.is_jump_target and value is before)):
+            return True
     return False
 
 

@@ -16,7 +16,14 @@ from typing import Any
 
 from holdfast._handler.diagnostics.failure import final_cause
 from holdfast._handler.journal.rules import GIVING_UP_RULES
-from holdfast._handler.runners.cleanup_code import CleanupTest, leaves_frames, running_cleanup, running_frames
+from holdfast._handler.runners.cleanup_code import (
+    CleanupTest,
+    Place,
+    leaves_frames,
+    passing_places,
+    running_cleanup,
+    running_frames,
+)
 from holdfast._handler.runners.loop import InvocationLoop
 from holdfast._handler.runners.tasks import DurableTask
 from holdfast_proto.system.asyncio_internals import gathered_futures
@@ -51,8 +58,10 @@ class FailedGathers:
         self._loop = loop
         self._rest: dict[Any, None] = {}  # the futures of steps, and the tasks, that are neither done nor stopped
         self._stopped: set[int] = set()  # the serials of tasks
+        self._passing: set[Place] = set()  # as of the latest failure
 
     def add(self, rest: list[asyncio.Future[Any]]) -> None:
+        self._passing = passing_places(self._loop.handler_coroutine)
         for future in rest:
             self._rest[future] = None
             future.add_done_callback(lambda done: self._rest.pop(done, None))
@@ -77,7 +86,7 @@ class FailedGathers:
         if running.serial or not self._rest or not isinstance(error, Exception):
             return
         is_final = final_cause(error, self._loop.invocation.rules) is not None
-        if is_final and running_cleanup(_RUN_TASKS) and leaves_frames(error, running_frames(_RUN_TASKS)):
+        if is_final and running_cleanup(_RUN_TASKS) and leaves_frames(error, running_frames(_RUN_TASKS), self._passing):
             self._stop()
 
     def _stop(self) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import threading
 import warnings
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partialmethod
 
 import pytest
 
@@ -200,6 +201,60 @@ async def test_each_kind_of_cleanup_stops_the_coroutines(cleanup):
     assert await ledger_of(code, replay="never") == ["charged", "refunded"]
 
 
+class Logged:
+    async def __aenter__(self):
+        pass
+
+    async def __aexit__(self, kind, *_):
+        if kind is None:
+            return None
+        return False
+
+
+class Swallowing(Logged):
+    async def __aexit__(self, kind, *_):
+        return kind is not None or None
+
+
+@asynccontextmanager
+async def locked():
+    try:
+        yield
+    finally:
+        await asyncio.sleep(0)
+
+
+@asynccontextmanager
+async def swallowing():
+    try:
+        yield
+    except TerminalError:
+        await asyncio.sleep(0)
+
+
+@pytest.mark.parametrize(
+    "manager",
+    [
+        lambda ctx: asyncio.timeout(120),
+        lambda ctx: asyncio.Lock(),
+        lambda ctx: ctx.hold(Limit(1, name="bank")),
+        lambda ctx: Logged(),
+        lambda ctx: locked(),
+    ],
+    ids=["timeout", "lock", "hold", "class", "generator"],
+)
+async def test_a_block_that_catches_nothing_does_not_let_the_refund_overtake_the_charge(manager):
+    async def code(ctx: Context) -> None:
+        async with manager(ctx), asyncio.Semaphore():
+            try:
+                await asyncio.gather(pay(ctx), reserve(ctx))
+            finally:
+                bank.is_cleaning_up = True
+                await by_step(ctx)
+
+    assert await ledger_of(code) == ["charged", "refunded"]
+
+
 async def test_a_stopped_coroutine_cleans_up_but_takes_no_fallback():
     async def refuse() -> None:
         await asyncio.to_thread(charge)
@@ -276,6 +331,27 @@ async def suppressed_by_a_stack(ctx, work):
     await ctx.signal("done", bool)
 
 
+async def swallowed_by_a_class(ctx, work):
+    async with asyncio.Lock(), Swallowing():
+        await in_finally(ctx, work, by_step)
+    await ctx.signal("done", bool)
+
+
+async def swallowed_by_a_generator(ctx, work):
+    async with swallowing():
+        await in_finally(ctx, work, by_step)
+    await ctx.signal("done", bool)
+
+
+async def swallowed_by_an_exit_that_is_no_function(ctx, work):
+    class Hidden(Logged):
+        __aexit__ = partialmethod(Swallowing.__aexit__)
+
+    async with Hidden():
+        await in_finally(ctx, work, by_step)
+    await ctx.signal("done", bool)
+
+
 async def left_by_finally(ctx, work):
     code = "async def leave():\n try: await work(ctx)\n finally: await by_step(ctx); return"
     with warnings.catch_warnings(action="ignore"):  # Python warns of this form.
@@ -293,7 +369,11 @@ async def awaited_later(ctx, _):
 
 
 @pytest.mark.parametrize(
-    "form", [caught_later, suppressed_later, suppressed_by_a_stack, left_by_finally, awaited_later]
+    "form",
+    [
+        *(caught_later, suppressed_later, suppressed_by_a_stack, left_by_finally, awaited_later),
+        *(swallowed_by_a_class, swallowed_by_a_generator, swallowed_by_an_exit_that_is_no_function),
+    ],
 )
 async def test_coroutines_go_on_if_the_handler_may_still_want_them(form):
     async def code(ctx: Context) -> None:

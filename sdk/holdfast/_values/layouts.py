@@ -6,7 +6,10 @@ like text. An input has these in its declaration. State has none, so it gets a r
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from itertools import chain, repeat
+from operator import attrgetter, methodcaller
 from typing import Any, TypeVar, get_args, get_type_hints
 
 import msgspec
@@ -19,33 +22,48 @@ from holdfast._values.type_names import title_of
 from holdfast.errors import InvalidValue
 from holdfast_proto.values.declarations import SEPARATOR, array_parts, detail_parts, parse_declaration
 
+_class_of = attrgetter("__class__")
+
 
 def with_layout(data: bytes, value: Any) -> bytes:
     """Return ``data``, the JSON of ``value``, with the layouts of its objects if they have any."""
     arrays, with_bytes = set[tuple[str, tuple[str, ...]]](), set[tuple[str, str]]()
-    for each in _objects(value, are_all_needed=False):
-        title, order, binary = _layout_of(each.__class__)
+    for kind, objects in _objects(value, are_all_needed=False):
+        title, order, binary = _layout_of(kind)
         if order:
             arrays.add((title, order))
         if binary:
-            with_bytes.update((title, name) for name in binary if holds_bytes(getattr(each, name, None)))
+            with_bytes.update((title, name) for name in binary if holds_bytes(list(_column(objects, name))))
     if not (arrays or with_bytes):
         return data
     return remarked(data, Remarks(layout=array_parts(sorted(arrays)) + detail_parts({}, with_bytes, "")))
 
 
+@lru_cache(maxsize=1_024)
+def has_same_layout(layout: str, reader: Any) -> bool:
+    """Return whether a serde's type has each class of a remark as it was written, so that no value needs a check."""
+    written, parts = parse_declaration(SEPARATOR + layout), list(type_parts(reader.type_hint, set()))
+    own = [(title_of(part), part) for part in parts if isinstance(part, type)]
+    return (
+        not any(map(_is_opaque, parts))
+        and {title for title, _ in (*written.arrays, *written.with_bytes)} <= {title for title, _ in own}
+        and all(array_fields(kind) == order for name, order in written.arrays for title, kind in own if title == name)
+        and all(key in fields_with_bytes(kind) for of, key in written.with_bytes for title, kind in own if title == of)
+    )
+
+
 def check_layout(layout: str, value: Any) -> None:
     """Raise InvalidValue if an object in ``value`` was written by a class of its name with another layout."""
     written = parse_declaration(SEPARATOR + layout)
-    for each in _objects(value, are_all_needed=bool(written.with_bytes)):
-        title, order, _ = _layout_of(each.__class__)
+    for own, objects in _objects(value, are_all_needed=bool(written.with_bytes)):
+        title, order, _ = _layout_of(own)
         if order and (title, order) not in written.arrays:
             for former in (names for kind, names in written.arrays if kind == title):
                 for sent, read in zip(former, order, strict=False):
                     if sent != read and (sent in order or read in former):
                         raise InvalidValue(f"this version would read the field `{sent[:80]}` of {title} as `{read}`")
         for kind, name in written.with_bytes:
-            if kind == title and name not in fields_with_bytes(each.__class__) and getattr(each, name, None):
+            if kind == title and name not in fields_with_bytes(own) and any(_column(objects, name)):
                 raise InvalidValue(f"this version would read the bytes in the field `{name[:80]}` of {title} as text")
 
 
@@ -54,39 +72,62 @@ def has_read_text_as_bytes(data: bytes, value: Any, title: str, name: str) -> bo
     written = parse_declaration(SEPARATOR + remarks_in(data).layout).with_bytes
     if (title, name) in written or (mark_of(data) and not written):  # Without a remark, any field may have had them.
         return False
-    own = (each for each in _objects(value, are_all_needed=False) if _layout_of(each.__class__)[0] == title)
-    return any(name in base64_fields(each.__class__) and _has_content(getattr(each, name, None)) for each in own)
+    return any(
+        _layout_of(kind)[0] == title and name in base64_fields(kind) and _has_content(_column(objects, name))
+        for kind, objects in _objects(value, are_all_needed=False)
+    )
 
 
-def _has_content(member: Any) -> bool:
-    return bool(member) and holds_bytes(member)
+def _has_content(members: Iterable[Any]) -> bool:
+    return holds_bytes(list(filter(None, members)))
 
 
-def _objects(value: Any, *, are_all_needed: bool) -> Iterator[Any]:
-    """Yield the objects in a value; unless ``are_all_needed``, at least those that have a layout."""
-    parts, seen = [value], set[int]()
-    for part in parts:  # The list grows.
-        kind = part.__class__
+def _column(objects: list[Any], name: str) -> Iterator[Any]:
+    return map(getattr, objects, repeat(name), repeat(None))
+
+
+def _objects(value: Any, *, are_all_needed: bool) -> Iterator[tuple[Any, list[Any]]]:
+    """Yield the objects in a value in groups, each with its class; unless ``are_all_needed``, at least those that have
+    a layout. A group is looked into as a whole, so a long list of one class takes no loop in Python."""
+    groups, seen = _by_class([value]), set[int]()
+    for kind, parts in groups:  # The list grows.
         if names := field_names(kind) or array_fields(kind):
-            if id(part) in seen or not (are_all_needed or may_have_layout(kind)):  # A field may point back.
+            if not (are_all_needed or may_have_layout(kind)):
                 continue
-            seen.add(id(part))
-            yield part
-            members = [getattr(part, name, None) for name in names]
+            objects = [each for each in parts if id(each) not in seen] if seen else parts  # A field may point back.
+            if objects:
+                yield kind, objects
+                if inner := [group for name in names for group in _by_class(list(_column(objects, name)))]:
+                    seen.update(map(id, objects))
+                    groups += inner
         elif (container := container_of(kind)) is not None or kind is set or kind is frozenset:
-            members = part.values() if container is dict else part
-        else:
-            continue
-        parts += (each for each in members if each.__class__ not in SCALARS)
+            members = map(methodcaller("values"), parts) if container is dict else parts
+            groups += _by_class(list(chain.from_iterable(members)))
+
+
+def _by_class(parts: list[Any]) -> list[tuple[Any, list[Any]]]:
+    """Return the parts other than scalars, grouped by their class."""
+    kinds = set(map(_class_of, parts))
+    if kinds <= SCALARS:
+        return []
+    if len(kinds) == 1:
+        return [(kinds.pop(), parts)]
+    groups: dict[Any, list[Any]] = {}
+    for each in parts:
+        groups.setdefault(each.__class__, []).append(each)
+    return [group for group in groups.items() if group[0] not in SCALARS]
 
 
 @cached_by_class
 def may_have_layout(hint: Any) -> bool:
-    """Return whether a type names a class with a layout, or has a part that `type_parts` does not look into."""
-    return any(
-        any(_layout_of(part)[1:]) if isinstance(part, type) else isinstance(part, TypeVar) or hasattr(part, "__value__")
-        for part in type_parts(hint, set())
-    )
+    """Return whether a type names a class with a layout, or has an opaque part."""
+    parts = type_parts(hint, set())
+    return any(any(_layout_of(part)[1:]) if isinstance(part, type) else _is_opaque(part) for part in parts)
+
+
+def _is_opaque(part: Any) -> bool:
+    """Return whether a part of a type is a variable or an alias, which `type_parts` does not look into."""
+    return not isinstance(part, type) and (isinstance(part, TypeVar) or hasattr(part, "__value__"))
 
 
 @cached_by_class

@@ -8,7 +8,7 @@ import msgspec
 
 from holdfast._values.changes import check_for
 from holdfast._values.json import format_type
-from holdfast._values.layouts import check_layout
+from holdfast._values.layouts import check_layout, has_same_layout
 from holdfast._values.notes import Remarks, remarked, restored
 from holdfast._values.placeholder import Placeholder
 from holdfast._values.subclasses import check_read_subclasses
@@ -40,7 +40,7 @@ def read_with_note(reader: Any, value: Any, data: bytes) -> Any:
         return Placeholder(remarks.loss)
     if remarks.is_text and str in choices_of(hint) and data.startswith(b'"'):
         return msgspec.json.decode(data)
-    if remarks.layout:
+    if remarks.layout and not has_same_layout(remarks.layout, reader):
         check_layout(remarks.layout, value)
     if remarks.has_subclass:
         check_read_subclasses(reader, value, data)

@@ -167,10 +167,14 @@ LAYOUTS = {
     "array struct": (array_struct("x", "y"), array_struct("x", "y")(1, 2), array_struct("y", "x"), WAITS),
     "in a set": (dict[str, set[XY]], {"a": {XY(1, 2)}}, dict[str, set[YX]], WAITS),
     "in a class": (outer := record("Pin", at=XY), outer(XY(1, 2)), record("Pin", at=YX), WAITS),
+    "beside a namesake": (tuple[XY, XY], (XY(1, 2), XY(1, 2)), tuple[XY, YX], WAITS),
+    "behind an alias": (tuple[XY, XY], (XY(1, 2), XY(1, 2)), tuple[XY, TypeAliasType("At", YX)], WAITS),
+    "among other values": (tuple[int, Card, XY], (1, Card("4", 5), XY(1, 2)), tuple[int, Card, YX], WAITS),
     "same order": (XY, XY(1, 2), array("x", "y"), XY(1, 2)),
     "renamed position": (XY, XY(1, 2), array("x", "z"), array("x", "z")(1, 2)),
     "other class": (XY, XY(1, 2), other := array("y", "x", title="Flipped"), other(1, 2)),
     "bytes to text": (Binary, Binary(b"abc"), Text, WAITS),
+    "bytes in a later object": (list[Binary], [Binary(b""), Binary(b"abc")], list[Text], WAITS),
     "no bytes": (Binary, Binary(b""), Text, Text("")),
     "bytes of a model": (BinaryModel, BinaryModel(data=b"abc"), TextModel, TextModel(data="abc")),
 }
@@ -183,6 +187,13 @@ async def test_a_value_waits_if_its_fields_would_be_swapped_or_its_bytes_read_as
     written, value, kind, wanted = LAYOUTS[name]
     outcome = await read_by(release(kind), release(written, value), place, is_rollback=False)
     assert outcome == (wanted if wanted is WAITS else repr(wanted))
+
+
+@pytest.mark.parametrize("value", [XY(1, 2), Binary(b"abc")])
+async def test_a_reader_with_the_writers_layout_does_not_look_at_the_objects(value, monkeypatch):
+    monkeypatch.delattr("holdfast._values.reading.check_layout")
+    app = release(list[type(value)], [value])
+    assert await read_by(app, app, "state", is_rollback=False) == repr([value])
 
 
 async def test_a_subclass_that_was_read_lazily_is_not_overwritten_by_a_reader_of_its_base():

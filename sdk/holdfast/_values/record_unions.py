@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import is_dataclass
 from enum import Enum
 from types import UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from holdfast._values.changes import member_hints
+from holdfast._values.changes import field_names, member_hints
 from holdfast._values.classes.objects import is_data_class, is_model
+from holdfast._values.classes.rows import is_row_class
 from holdfast._values.type_names import keys_of
 
 
@@ -31,8 +33,13 @@ def _records_among(hint: Any) -> Iterator[type]:
     if get_origin(kind) in (Union, UnionType):
         for each in get_args(kind):
             yield from _records_among(each)
-    elif keys_of(kind) or (is_data_class(kind) and not issubclass(kind, Enum)):
+    elif keys_of(kind) or (is_data_class(kind) and _is_read_from_object(kind)):
         yield kind
+
+
+def _is_read_from_object(kind: type) -> bool:
+    is_record = bool(field_names(kind)) or is_model(kind) or is_dataclass(kind) or is_row_class(kind)
+    return (is_record or issubclass(kind, msgspec.Struct | Mapping)) and not issubclass(kind, Enum)
 
 
 def _bare(hint: Any) -> Any:

@@ -118,12 +118,14 @@ def _renamed_key(
 ) -> Renaming | None:
     """Return a key of a plain dict that a class ignores while it takes a default, which may be a renaming.
 
-    A sender without classes lists no fields, so only the content shows what it has set.
+    A sender without classes lists no fields, so only the content shows what it has set. A model that sets
+    ``extra="ignore"`` itself expects other keys.
     """
     if sender.fields or sender.has_unlisted_fields or sender.is_for_any_reader or not sender.has_details:
         return None
     found = renamings(content, value, unread) if (unread := unread_members(content, value)) else ()
-    return next((each for each in found if not is_retired(retired, each.record, each.old)), None)
+    unmeant = (each for each in found if getattr(each.record, "model_config", {}).get("extra") != "ignore")
+    return next((each for each in unmeant if not is_retired(retired, each.record, each.old)), None)
 
 
 def _read_as_earlier_sdk(parameters: Parameters, body: bytes, sender: Declaration, wrap: WrapSerde | None) -> Reading:

@@ -5,7 +5,7 @@ a worker declares.
 """
 
 from dataclasses import field, make_dataclass
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import pydantic
@@ -112,6 +112,14 @@ Wide, Summary = record("Wide", cents=int, note=""), record("Summary", cents=int)
 Longer, Noted = record("Longer", cents=int, note="", tip=0), record("Noted", Summary, note="")
 Renamed, Copy = record("Renamed", cents=int, remark=""), record("Copy", cents=int, note="")
 
+
+def tagged(name: str, tag: str, **fields: Any) -> Any:
+    specs = {key: (type(each), each) for key, each in fields.items()}
+    return pydantic.create_model(name, kind=(Literal[tag], tag), **specs)
+
+
+Coins, Faxed, Paid = tagged("Coins", "cash"), tagged("Faxed", "card", cents=0, fax=""), tagged("Paid", "card", cents=0)
+
 # fmt: off
 CLASSES = {
     # The writer's type and value, the reader's type, and the outcomes after a rollback and after a release.
@@ -125,6 +133,9 @@ CLASSES = {
     "renamed class and field": (list[Wide], [Wide(5, "gift")], list[Renamed], WAITS, WAITS),
     "renamed class and unused field": (list[Wide], [Wide(5)], list[Renamed], *[[Renamed(5)]] * 2),
     "renamed class with a new field": (list[Wide], [Wide(5, "gift")], list[Longer], *[[Longer(5, "gift")]] * 2),
+    "tagged member without a field": (Faxed | Coins, Faxed(cents=5, fax="1"), Paid | Coins, WAITS, Paid(cents=5)),
+    "tag and a renamed field": (Faxed | Coins, Faxed(fax="1"), tagged("Paid", "card", cents=0, to="") | Coins,
+                                WAITS, WAITS),
     "other members": (Card | Voucher | Credit, {"cents": 5, "reason": "x", "live": True}, Card | Voucher,
                       *[Voucher(5)] * 2),
 }

@@ -126,6 +126,16 @@ async def test_another_app_may_have_a_union_of_narrower_classes():
     assert await read("signal", by_card | by_code, record("Voucher", kind="code", cents=5)()) == repr(by_code("code"))
 
 
+async def test_a_class_is_read_without_loss_by_the_only_member_that_fits():
+    ok, no = make_dataclass("Ok", [("by", str), ("note", str, "")]), make_dataclass("No", [("reason", str)])
+    approved, stamped = record("Approved", by=""), record("Stamped", by="", at=0)
+    assert await read("signal", ok | no, approved("u")) == repr(ok("u"))
+    await check_waits("signal", ok | no, stamped | no, stamped("u", 1), "Stamped as Ok")
+    await check_waits("event", ok | no, approved | no, approved("u"), "Approved as Ok")
+    other = create_model("Other", by=(str, ...), tags=(list[str], Field(default_factory=list)))
+    await check_waits("signal", ok | other, approved | no, approved("u"), "Approved as")
+
+
 async def test_a_member_that_replaces_another_waits():
     card, voucher, credit = payments(record, {"cents": 0})
     await check_waits("event", card | voucher, card | credit, credit(5), "Credit as Voucher")
@@ -166,7 +176,7 @@ UNRELATED = {
     "dataclass": (record("Approval", ok=True), record("Refund", amount=5)()),
     "model": (model("Approval", ok=True), model("Refund", amount=5)()),
     "optional": (record("Approval", ok=True) | None, record("Refund", amount=5)()),
-    "without fields": (record("Approval", ok=True), record("Rejection")()),
+    "without fields": (record("Approval", ok=True) | record("Delay", days=1), record("Rejection")()),
     "TypedDict": (Verdict, record("Refund", amount=5)()),
 }
 
@@ -186,11 +196,12 @@ async def test_a_value_of_which_nothing_is_read_is_mistyped(how, reader, value):
         assert "False" in await run.result(timeout=None)
 
 
-async def test_an_earlier_release_of_a_class_without_fields_is_related():
+@pytest.mark.parametrize("name", ["Approval", "Approve"])
+async def test_an_object_without_fields_is_read_like_an_empty_dict(name):
     shop = Shop(record("Approval", ok=True))
     async with Engine([shop.service]) as engine:
         run = await shop.start(engine, "signal")
-        await shop.send(record("Approval")())
+        await shop.send(record(name)())
         assert await run.result(timeout=None) == "Approval(ok=True)"
 
 
@@ -227,6 +238,8 @@ RELATED = {
     "extra members": (Open, "amount=5"),
     "validator": (Converting, "cents=5"),
     "dict": (dict[str, Any], "'amount': 5"),
+    "narrower or text": (record("Amount", amount=0) | str, "amount=5"),
+    "narrower or a list": (record("Amount", amount=0) | list[int], "amount=5"),
 }
 
 
@@ -286,6 +299,21 @@ async def test_the_typed_dict_of_an_event_is_declared():
     await check_waits("event", old, new, {"cents": 5, "rebate": 1}, "`rebate`")
     await check_waits("event", tuple[Refund, old], tuple[Refund, new], (Refund(5), {"rebate": 1}), "`rebate`")
     assert await read("event", old, {"cents": 5}, new) == repr({"cents": 5})
+
+
+@pytest.mark.parametrize(("name", "is_read"), [("Mine", True), ("Order", False)])
+@pytest.mark.parametrize("written_as", [order_dict("cents", "rebate"), record("Order", cents=0, rebate=0)])
+async def test_a_subscriber_may_have_a_narrower_typed_dict_of_another_name(written_as, name, is_read):
+    kind, service, seen = TypedDict(name, {"cents": int}), Service("shop"), []
+
+    @service.handler(on=Event("paid", kind))
+    async def book(ctx: Context, order: kind) -> None:
+        seen.append(order)
+
+    async with Engine([service]) as engine:
+        await engine.publish(Event("paid", written_as)["k"], written_as(cents=5, rebate=1))
+        await engine.advance(5)
+    assert seen == [{"cents": 5}] * is_read
 
 
 async def test_the_typed_dict_of_a_promise_is_declared():

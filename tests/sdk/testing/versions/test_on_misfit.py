@@ -271,6 +271,12 @@ async def test_a_dict_waits_if_its_new_class_would_ignore_a_key_and_take_a_defau
     assert await sent(release(untyped), release(Priced), value) == expected
 
 
+@pytest.mark.parametrize(("config", "expected"), [({"extra": "ignore"}, "Hook(cents=0)"), ({}, WAITS)])
+async def test_a_model_that_says_so_may_ignore_the_keys_of_a_dict(config, expected):
+    hook = pydantic.create_model("Hook", __config__=config, cents=(int, 0))
+    assert await sent(release(dict), release(hook), {"livemode": True}) == expected
+
+
 async def test_a_dict_may_have_a_key_whose_field_a_release_has_removed():
     async with Engine([release(Rebated)[0]]) as engine:
         await engine.deploy([release(Priced)[0]])

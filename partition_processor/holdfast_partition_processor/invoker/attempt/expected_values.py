@@ -98,8 +98,6 @@ def _unread_class(expected: Expected, value: pb.Value, sent: Any) -> str | None:
         schema = json.loads(expected.json_schema)
         choices = [each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"]
         records = [schema["$defs"][each["$ref"].rpartition("/")[2]] if "$ref" in each else each for each in choices]
-        if not members and len(records) == 1:  # It has nothing to lose, and no class is chosen for it.
-            return None
         is_read = any(
             not each["properties"] or each.get("additionalProperties") or not members.isdisjoint(each["properties"])
             for each in records

@@ -134,7 +134,7 @@ class MessageReader:
             self._error = error
             return None
         classes = self._foreign_classes(sent.value) if self._journal.rules >= SET_ASIDE_RULES else []
-        if classes and (name := unread_class(classes, self._serde, sent.value.content, self._value)):
+        if classes and (name := unread_class(classes, sent.value.content, self._value)):
             self._value = None
             return InvalidValue(f"it is of the class {name[:80]}, which shares no field with that type")
         return None
@@ -170,7 +170,7 @@ class MessageReader:
             own = next(each for each in read if each.shape == sender.shape)
             if loss := loss_of(sender, own, retired, sent.content, self._value):
                 return loss
-        return misread_class(classes, read, getattr(self._serde, "type_hint", Any), sent.content, self._value)
+        return misread_class(classes, getattr(self._serde, "type_hint", Any), sent.content, self._value)
 
     def _was_set_aside(self, sent: pb.Notification, position: int) -> bool:
         with suppress(AttemptStopped), _issuing(self._journal):  # As in `accepts`.

@@ -15,7 +15,6 @@ from holdfast._values.fields import dropped_members, json_names, objects_read
 from holdfast._values.record_unions import is_discriminated, record_unions
 from holdfast._values.subclasses import outermost
 from holdfast._values.type_names import title_of
-from holdfast._values.unions import classes_in_unions
 from holdfast_proto.values.declarations import Declaration, parse_declaration, writer_among
 
 
@@ -33,13 +32,11 @@ def confused_member(sender: Declaration, own: Declaration, content: bytes, value
     return None
 
 
-def misread_class(
-    classes: Sequence[Declaration], readers: Sequence[Declaration], hint: Any, content: bytes, value: Any
-) -> str | None:
+def misread_class(classes: Sequence[Declaration], hint: Any, content: bytes, value: Any) -> str | None:
     """Describe an outermost object of a message that ``value``, of the type ``hint``, holds as another class.
 
-    A union must not choose a class with other fields, except by a tag, or if no other member fits and nothing is lost.
-    If the sender's union has none of its names, it is that of another app. ``readers`` are the classes in ``hint``.
+    A union must not choose a class with other fields, except by a tag. If the sender's union has none of its names, it
+    is that of another app.
     """
     unions, parts = list(record_unions(hint)), set(map(id, outermost(value)))
     own = [set(map(title_of, each)) for each in unions]
@@ -48,22 +45,10 @@ def misread_class(
     for record, sent, written in _renamed_objects(classes, content, value) if unions or sender.unions else ():
         read, name = title_of(record.__class__), written.class_name
         is_guess = any(record.__class__ in each and not is_discriminated(each, sent) for each in unions)
-        if is_guess and not sender.unions and _names_in(sent).isdisjoint(_dropped_by(record, sent)):
-            rivals = {each for union in own if read in union for each in union} - {read}
-            is_guess = not rivals <= {each.class_name for each in readers if _is_ruled_out(each, sent)}
         is_other = is_guess and name not in foreign and not _has_same_fields(record, written, sent)
         if id(record) in parts and (is_other or name in _new_rivals(read, sender, own)):
             return _confusion(name, read)
     return None
-
-
-def _is_ruled_out(reader: Declaration, sent: Mapping[str, Any]) -> bool:
-    """Return whether a class needs a field that an object lacks, and would lose another.
-
-    The first alone does not show it, since a declaration may list a field with a default factory as required.
-    """
-    required = {each.name for each in reader.fields if each.type == reader.class_name and not each.default}
-    return not required <= sent.keys() and not _names_in(sent) <= reader.fields_of(reader.class_name)
 
 
 def _new_rivals(read: str, sender: Declaration, own: Iterable[Set[str]]) -> Set[str]:
@@ -76,14 +61,9 @@ def _new_rivals(read: str, sender: Declaration, own: Iterable[Set[str]]) -> Set[
     return {name for name in rivals if known or (name, read) not in sender.bases}
 
 
-def unread_class(classes: Sequence[Declaration], serde: Any, content: bytes, value: Any) -> str | None:
-    """Return the name of a message's class if a record in ``value`` has taken none of its fields from that object.
-
-    An object without fields has nothing to lose, but gives a union in the type of ``serde`` nothing to choose by.
-    """
+def unread_class(classes: Sequence[Declaration], content: bytes, value: Any) -> str | None:
+    """Return the name of a message's class if a record in ``value`` has taken none of its fields from that object."""
     for record, sent, written in _renamed_objects(classes, content, value):
-        if not _names_in(sent) and record.__class__ not in classes_in_unions(serde):
-            continue
         has_fields = bool(sent if record.__class__ is dict else json_names(record))
         is_unread = not getattr(record, "__pydantic_extra__", None) and _dropped_by(record, sent) >= _names_in(sent)
         if has_fields and is_unread:

@@ -126,16 +126,6 @@ async def test_another_app_may_have_a_union_of_narrower_classes():
     assert await read("signal", by_card | by_code, record("Voucher", kind="code", cents=5)()) == repr(by_code("code"))
 
 
-async def test_a_class_is_read_without_loss_by_the_only_member_that_fits():
-    ok, no = make_dataclass("Ok", [("by", str), ("note", str, "")]), make_dataclass("No", [("reason", str)])
-    approved, stamped = record("Approved", by=""), record("Stamped", by="", at=0)
-    assert await read("signal", ok | no, approved("u")) == repr(ok("u"))
-    await check_waits("signal", ok | no, stamped | no, stamped("u", 1), "Stamped as Ok")
-    await check_waits("event", ok | no, approved | no, approved("u"), "Approved as Ok")
-    other = create_model("Other", by=(str, ...), tags=(list[str], Field(default_factory=list)))
-    await check_waits("signal", ok | other, approved | no, approved("u"), "Approved as")
-
-
 async def test_a_member_that_replaces_another_waits():
     card, voucher, credit = payments(record, {"cents": 0})
     await check_waits("event", card | voucher, card | credit, credit(5), "Credit as Voucher")
@@ -176,7 +166,7 @@ UNRELATED = {
     "dataclass": (record("Approval", ok=True), record("Refund", amount=5)()),
     "model": (model("Approval", ok=True), model("Refund", amount=5)()),
     "optional": (record("Approval", ok=True) | None, record("Refund", amount=5)()),
-    "without fields": (record("Approval", ok=True) | record("Delay", days=1), record("Rejection")()),
+    "without fields": (record("Approval", ok=True), record("Rejection")()),
     "TypedDict": (Verdict, record("Refund", amount=5)()),
 }
 
@@ -196,12 +186,11 @@ async def test_a_value_of_which_nothing_is_read_is_mistyped(how, reader, value):
         assert "False" in await run.result(timeout=None)
 
 
-@pytest.mark.parametrize("name", ["Approval", "Approve"])
-async def test_an_object_without_fields_is_read_like_an_empty_dict(name):
+async def test_an_earlier_release_of_a_class_without_fields_is_related():
     shop = Shop(record("Approval", ok=True))
     async with Engine([shop.service]) as engine:
         run = await shop.start(engine, "signal")
-        await shop.send(record(name)())
+        await shop.send(record("Approval")())
         assert await run.result(timeout=None) == "Approval(ok=True)"
 
 

@@ -13,6 +13,7 @@ A declaration consists of parts with semicolons between them::
     @extra=**     each parameter that is ``*args`` or ``**kwargs``
     ^Order.scan   each field whose type has bytes, and without a class each such parameter that has no form
     #5e1f09c3     a digest of the code that validates the types, if they have any
+    &2            the number of sets in the types, which the digest does not tell from lists
     /Card,Voucher each union of several classes
     <Gold,Card    each of its members that is a subclass of another
     ?             the marks `ANSWERED`, `FOR_ANY_READER` and `UNLISTED_FIELDS`
@@ -53,7 +54,7 @@ UNIONS_CHARACTERS_MAX = 2_048
 """The longest list of unions, so that a declaration with the longest list of fields stays within the next limit."""
 DECLARATION_CHARACTERS_MAX = 8_192
 """The longest declaration that a node takes from a sender, since it caches them."""
-_DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS, _UNION, _BASE = ",:.[@^#/<"
+_DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS, _UNION, _BASE, _SETS = ",:.[@^#/<&"
 _DIGEST = re.compile(r"(?<=;)[0-9a-f]{8}(?=;|$)")
 
 
@@ -87,8 +88,9 @@ class Declaration(NamedTuple):
     with_bytes: frozenset[tuple[str, str]]
     """The class and the name of each field whose type has bytes. A parameter in plain JSON has no class."""
     validators: str
+    sets: str
     has_details: bool
-    """Whether the sender would have declared the three above. That of 0.10.0 does not, and neither does a node."""
+    """Whether the sender would have declared the four above. That of 0.10.0 does not, and neither does a node."""
     is_answered: bool
     is_for_any_reader: bool
     has_unlisted_fields: bool
@@ -100,7 +102,7 @@ class Declaration(NamedTuple):
     @property
     def types(self) -> tuple[object, ...]:
         """A value that is equal for two declarations that accept and read the same bodies."""
-        return self.digest, self.arrays, self.validators, self.variadics
+        return self.digest, self.arrays, self.validators, self.variadics, self.sets
 
     @property
     def only_name(self) -> str:
@@ -162,11 +164,14 @@ def union_parts(unions: Iterable[Iterable[str]], bases: Iterable[tuple[str, str]
     return "".join(SEPARATOR + part for part in sorted(parts))
 
 
-def detail_parts(variadics: Mapping[str, str], with_bytes: Iterable[tuple[str, str]], validators: str) -> str:
+def detail_parts(
+    variadics: Mapping[str, str], with_bytes: Iterable[tuple[str, str]], validators: str, sets: int
+) -> str:
     """The arguments are as in `Declaration`."""
     parts = [f"{_VARIADIC}{name}={stars}" for name, stars in variadics.items()]
     parts += (f"{_BYTES}{quote(kind)}.{name}" for kind, name in sorted(with_bytes))
     parts += [_VALIDATORS + validators] if validators else []
+    parts += [f"{_SETS}{sets}"] if sets else []
     return "".join(SEPARATOR + part for part in parts)
 
 
@@ -180,7 +185,7 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
     arrays: set[tuple[str, tuple[str, ...]]] = set()
     variadics: dict[str, str] = {}
     with_bytes: set[tuple[str, str]] = set()
-    kind = validators = ""
+    kind = validators = sets = ""
     for name, _, value in (part.partition("=") for part in parts[1:]):
         if name.startswith(_CLASS):
             kind = unquote(name[1:])
@@ -197,6 +202,8 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
             with_bytes.add((unquote(owner), member))
         elif name.startswith(_VALIDATORS):
             validators = name[1:]
+        elif name.startswith(_SETS):
+            sets = name
         elif value:
             forms[name] = value
     marks = {SEPARATOR + part for part in parts[1:]}
@@ -212,6 +219,7 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
         variadics=variadics,
         with_bytes=frozenset(with_bytes),
         validators=validators,
+        sets=sets,
         has_details=bool("".join(parts[:1])) and not marks.isdisjoint((END_OF_HEAD, FOR_ANY_READER)),
         is_answered=ANSWERED in marks,
         is_for_any_reader=FOR_ANY_READER in marks,
@@ -258,7 +266,7 @@ def is_from_other_release(classes: Sequence[Declaration], releases: Mapping[str,
 
 
 def _release_of(declaration: Declaration) -> str:
-    return declaration.digest + array_parts(sorted(declaration.arrays)) + declaration.validators
+    return declaration.digest + array_parts(sorted(declaration.arrays)) + declaration.validators + declaration.sets
 
 
 def digests_in(joined: str) -> set[str]:

@@ -36,7 +36,7 @@ def with_layout(data: bytes, value: Any) -> bytes:
             with_bytes.update((title, name) for name in binary if holds_bytes(list(_column(objects, name))))
     if not (arrays or with_bytes):
         return data
-    return remarked(data, Remarks(layout=array_parts(sorted(arrays)) + detail_parts({}, with_bytes, "")))
+    return remarked(data, Remarks(layout=array_parts(sorted(arrays)) + detail_parts({}, with_bytes, "", 0)))
 
 
 @lru_cache(maxsize=1_024)

@@ -5,7 +5,7 @@ Only an input that is invalid for the types it was written for is its sender's m
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -25,6 +25,7 @@ from holdfast._handler.attempt.other_classes import confused_member
 from holdfast._handler.attempt.received import stable_arguments
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, READING_RULES
+from holdfast._values.coercions import lossy_conversion
 from holdfast._values.fields import Renaming, renamings, unread_members
 from holdfast.errors import InvalidValue
 from holdfast.handler import HandlerDefinition
@@ -75,7 +76,7 @@ def read_arguments(
             reading = _read_as_earlier_sdk(parameters, body, sender, wrap)
         else:
             reading = read_by_name(parameters, body, sender, wrap)
-            loss = loss_of(sender, own, origin.retired, body, reading.value)
+            loss = loss_of(sender, own, origin.retired, body, reading.value, parameters.serdes.values())
             if problem := loss or misreading_of(parameters, body, sender, own):
                 raise InvalidValue(problem)
     except REFUSALS as error:
@@ -94,9 +95,14 @@ def _has_same_types(sender: Declaration, own: Declaration) -> bool:
 
 
 def loss_of(
-    sender: Declaration, own: Declaration, retired: Container[tuple[str, str]], content: bytes, value: Any
+    sender: Declaration,
+    own: Declaration,
+    retired: Container[tuple[str, str]],
+    content: bytes,
+    value: Any,
+    serdes: Iterable[Any],
 ) -> str | None:
-    """Describe what ``value`` has lost of the ``content`` that it was read from. See `lost_member` for the others."""
+    """Describe what ``value`` has lost of the ``content`` that ``serdes`` have read. See also `lost_member`."""
     if problem := confused_member(sender, own, content, value):
         return problem
     if name := lost_member(sender, own, retired, content, value):
@@ -110,7 +116,10 @@ def loss_of(
         for sent, read in zip(written, orders.get(kind, ()), strict=False):
             if sent != read and (sent in orders[kind] or read in written):
                 return f"this version would read the field `{sent[:80]}` of {kind} as `{read}`"
-    return None
+    has_other_classes = {each.type for each in sender.fields}.isdisjoint(each.type for each in own.fields)
+    if not sender.digest or (sender.is_for_any_reader and has_other_classes):
+        return None  # Nothing shows that a type has changed, so the reader may convert on purpose.
+    return lossy_conversion(content, value, serdes, judges_sets=sender.sets != own.sets)
 
 
 def _renamed_key(

@@ -168,7 +168,7 @@ class MessageReader:
             return f"it does not fit {type_name(self._serde)}: {misfit}" if is_other else None
         for sender in (each for each in classes if is_other_release(each, releases)):
             own = next(each for each in read if each.shape == sender.shape)
-            if loss := loss_of(sender, own, retired, sent.content, self._value):
+            if loss := loss_of(sender, own, retired, sent.content, self._value, [self._serde]):
                 return loss
         return misread_class(classes, getattr(self._serde, "type_hint", Any), sent.content, self._value)
 

@@ -96,15 +96,16 @@ async def test_an_input_and_a_signal_wait_only_if_their_conversion_loses_somethi
             for run in runs:
                 assert "the field `item`" in (await engine.status(run.id)).last_failure
             await engine.deploy([writer], take_over=True)
-        for run in runs:
-            await run.result()
+            await engine.advance(61)
     assert seen == [order.item if read is WAITS else read] * 2
 
 
 async def test_a_sender_without_a_declaration_is_converted_as_the_reader_says():
     seen = []
-    async with Engine([shop_of(model(int), seen)[0]], replay="never") as engine:
-        await (await engine.send_by_name("shop", "place", {"item": "01234"})).result()
+    async with Engine([shop_of(model(str), seen)[0]], replay="never") as engine:
+        await engine.options(delay=60).send_by_name("shop", "place", {"item": "01234"})
+        await engine.deploy([shop_of(model(int), seen)[0]], take_over=True)
+        await engine.advance(61)
     assert seen == [1234]
 
 

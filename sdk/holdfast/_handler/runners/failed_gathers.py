@@ -100,3 +100,4 @@ class FailedGathers:
             if not future.is_cleanup and (future in rest or future.task in self._stopped):
                 future.is_of_failing_run = True
                 completions.leave(number)
+                self._loop.delayed_at = self._loop.last_number

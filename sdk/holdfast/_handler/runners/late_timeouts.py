@@ -2,7 +2,7 @@
 
 A timeout may pass while Holdfast holds the handler back: in a cancellation's wait for a step, or when no worker runs
 it. The handler then comes to its cleanup with the timeout already due. So the tasks that clean up defer their
-cancellation until that cleanup has ended. That also applies if a cancellation's wait has used up only part of the time.
+cancellation until that cleanup has ended. That also applies if a wait for steps has used up only part of the time.
 
 Only the attempt knows whether a step has begun. So the sleep that limits the deferral also records that decision.
 """
@@ -35,6 +35,7 @@ class TaskLoop(Protocol):
 
     invocation: Invocation
     blocked_at: int
+    delayed_at: int
 
     def tasks_after(self, serial: int) -> Mapping[int, DurableTask[Any]]: ...
 
@@ -49,7 +50,9 @@ def defer_for_cleanup(loop: TaskLoop, clock: HandlerClock, owner: object, set_at
         return
     name = f"{WAIT_STEP_PREFIX}cleanup under timeout {completion_id})"
     cancellation = loop.invocation.cancellation
-    has_lost_time = cancellation.stop is not None and completion_id < cancellation.cleanup_from
+    has_lost_time = set_at < loop.delayed_at or (
+        cancellation.stop is not None and completion_id < cancellation.cleanup_from
+    )
     has_begun = all(_has_begun(future, loop) for work in cleanup.values() for future in work)
     with suppress(AttemptStopped):  # The journal keeps the reason, and the attempt ends with it.
         if clock.is_next_sleep(name, if_new=has_lost_time or not has_begun):

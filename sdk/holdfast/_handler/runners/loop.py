@@ -130,6 +130,8 @@ class InvocationLoop(CustomLoop):
         """The `last_number` when the handler last waited."""
         self.blocked_at = 0
         """The `last_number` when it last had nothing to deliver in this attempt, which is when steps begin."""
+        self.delayed_at = 0
+        """The `last_number` when cleanup last began to wait for the steps of a failed ``gather``."""
         self.has_created_tasks = False
         self._clock = clock
         self._main: asyncio.Task[Any] | None = None

@@ -255,6 +255,37 @@ async def test_a_block_that_catches_nothing_does_not_let_the_refund_overtake_the
     assert await ledger_of(code) == ["charged", "refunded"]
 
 
+@pytest.mark.parametrize("is_around", [True, False])
+async def test_only_a_timeout_of_its_own_ends_cleanup_that_has_waited(is_around):
+    is_refunding, is_refunded = threading.Event(), threading.Event()
+
+    async def refund() -> None:
+        is_refunding.set()
+        await until(is_refunded.is_set)
+        await note("refunded")
+
+    async def code(ctx: Context) -> None:
+        async with asyncio.timeout(100 if is_around else None):
+            try:
+                await gather_coroutines(ctx)
+            finally:
+                bank.is_cleaning_up = True
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if is_around else 100):
+                        await ctx.run(refund)
+
+    services, handler = served(code)
+    async with Engine(services, replay="never") as engine:
+        run = await engine.send(handler)
+        await answer_after_cleanup_could_have_run(engine)
+        await until(is_refunding.is_set)
+        await pass_time(engine, 101)
+        is_refunded.set()
+        with pytest.raises(TerminalError, match="declined"):
+            await run.result()
+    assert bank.ledger == ["charged", "refunded"][: 1 + is_around]
+
+
 async def test_a_stopped_coroutine_cleans_up_but_takes_no_fallback():
     async def refuse() -> None:
         await asyncio.to_thread(charge)

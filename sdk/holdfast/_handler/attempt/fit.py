@@ -117,7 +117,7 @@ def loss_of(
             if sent != read and (sent in orders[kind] or read in written):
                 return f"this version would read the field `{sent[:80]}` of {kind} as `{read}`"
     has_other_classes = {each.type for each in sender.fields}.isdisjoint(each.type for each in own.fields)
-    if not sender.digest or (sender.is_for_any_reader and has_other_classes):
+    if not sender.digest or (has_other_classes and (sender.is_for_any_reader or own.fields)):
         return None  # Nothing shows that a type has changed, so the reader may convert on purpose.
     return lossy_conversion(content, value, serdes, judges_sets=sender.sets != own.sets)
 

@@ -116,3 +116,11 @@ async def test_a_subscriber_converts_with_a_loss_only_into_a_class_of_its_own(na
         await subscriber(engine, Release(type(order), seen), order)
         await engine.advance(5)
     assert [each.item for each in seen] == read
+
+
+async def test_a_model_converts_the_dict_of_a_form():
+    seen = []
+    async with Engine([shop_of(model(int), seen)[0]], replay="never") as engine:
+        await engine.send(shop_of(dict[str, str], seen)[1], {"item": "03"})
+        await engine.advance(5)
+    assert seen == [3]

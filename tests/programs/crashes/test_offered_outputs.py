@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider, sampling
 
-from holdfast import Context, Interceptor, Limit, RetryPolicy, Service, TerminalError, emit, saga
+from holdfast import Context, Interceptor, InvalidValue, Limit, RetryPolicy, Service, TerminalError, emit, saga
 from holdfast._handler.attempt.offers import OFFER_BYTES_MAX
 from holdfast._handler.steps.process.task_search import TASKS_MAX, TaskSearch
 from holdfast._serving.sessions.session import AttemptStream
@@ -85,6 +85,8 @@ async def outcome_of(call: Awaitable[Any]) -> Any:
         return message_of(result) if type(result) is Placeholder else result
     except TerminalError as error:
         return error.code
+    except InvalidValue as error:  # The result was no JSON.
+        return str(error)
 
 
 def journal(rig: CrashRig, invocation_id: str) -> list[bytes]:

@@ -164,8 +164,10 @@ class Run:
     def faults(self) -> Iterator[str]:
         wait, verbs = self.crash.wait, [verb for verb, _ in self.ledger.lines]
         has_kept_app = self.crash.lost in ("", "node")
+        # That cleanup begins before the charge's result is stored, so the loss of the app may repeat both, in order.
+        is_repeated = wait == "cleanup" and not has_kept_app and verbs[-4:] == ["do", "undo", "do", "undo"]
         for later in ("undo", "next"):
-            if later in verbs and "do" in verbs[verbs.index(later) :]:
+            if later in verbs and "do" in verbs[verbs.index(later) :] and not is_repeated:
                 yield f"the step acted after {later!r}"
         if has_kept_app and verbs.count("do") > 1:
             yield "the step ran twice"

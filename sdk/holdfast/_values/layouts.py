@@ -79,7 +79,7 @@ def has_read_text_as_bytes(data: bytes, value: Any, title: str, name: str) -> bo
 
 
 def _has_content(members: Iterable[Any]) -> bool:
-    return holds_bytes(list(filter(None, members)))
+    return holds_bytes([each for each in members if each])
 
 
 def _column(objects: list[Any], name: str) -> Iterator[Any]:

@@ -8,7 +8,7 @@ from functools import partialmethod
 
 import pytest
 
-from holdfast import Context, Limit, RetryPolicy, Service, TerminalError
+from holdfast import Context, Limit, RetryPolicy, Service, TerminalError, step_cancelled
 from holdfast._handler.journal import journal
 from holdfast._handler.journal.rules import GIVING_UP_RULES, rules_field
 from holdfast._handler.steps.attempt.left_steps import LeftSteps
@@ -332,6 +332,47 @@ async def test_neither_a_retry_nor_a_queued_step_begins_during_the_cleanup():
         await in_finally(ctx, work, by_step)
 
     assert await ledger_of(code, replay="never") == ["tried", "charged", "refunded"]
+
+
+def export() -> str:
+    bank.is_asked.set()
+    while not (bank.answers.wait(0.01) or step_cancelled()):
+        pass
+    bank.ledger.append("whole" if bank.answers.is_set() else "half")
+    return bank.ledger[-1]
+
+
+async def publish(ctx):
+    await ctx.run(note, f"published {await ctx.run(export)}")
+
+
+@pytest.mark.parametrize("refund", [by_step, by_call])
+@pytest.mark.parametrize("replay", ["always", "never"])
+async def test_the_cleanup_asks_a_polling_step_to_stop(refund, replay):
+    async def code(ctx: Context) -> None:
+        await in_finally(ctx, lambda ctx: asyncio.gather(publish(ctx), reserve(ctx)), refund)
+
+    services, handler = served(code)
+    async with Engine(services, replay=replay) as engine:
+        with pytest.raises(TerminalError, match="declined"):
+            await asyncio.wait_for(engine.call(handler), SECONDS_MAX)
+    assert bank.ledger == ["half", "refunded"]
+
+
+async def test_cleanup_that_awaits_the_stopped_step_gets_no_partial_result():
+    async def code(ctx: Context) -> None:
+        exported = ctx.run(export)
+        try:
+            await asyncio.gather(exported, ctx.run(decline))
+        finally:
+            await by_step(ctx)
+            await ctx.run(note, f"published {await exported}")
+
+    services, handler = served(code)
+    async with Engine(services) as engine:
+        with pytest.raises(TerminalError, match="'export' was stopped"):
+            await asyncio.wait_for(engine.call(handler), SECONDS_MAX)
+    assert bank.ledger == ["half", "refunded"]
 
 
 async def caught_later(ctx, work):

@@ -426,6 +426,46 @@ async def test_a_cancellation_in_the_wait_loses_no_result(replay):
     assert store.ledger == ["locked", "unlocked"]
 
 
+@pytest.mark.parametrize(("cancellations", "unlocked"), [(1, ["unlocked"]), (2, [])])
+async def test_only_a_second_cancellation_loses_the_result_of_a_left_tasks_child(cancellations, unlocked):
+    async def keeper(ctx):
+        store.child = asyncio.create_task(line(ctx))
+        try:
+            await ctx.sleep(1_000)
+        finally:
+            await ctx.run(stick)
+
+    services, handler = served(keeper)
+    async with Engine(services) as engine:
+        run = await ended_handler(engine, handler)
+        for _ in range(cancellations):
+            await engine.cancel(run.id)
+            await pass_time(engine, 2)
+        store.is_stuck.set()
+        await pass_time(engine, 2)
+        store.answers.set()
+        with pytest.raises(TerminalError, match="declined"):
+            await asyncio.wait_for(run.result(), SECONDS_MAX / 2)
+    assert store.ledger[1:] == unlocked
+
+
+async def test_a_step_that_has_not_begun_causes_no_wait():
+    async def decline():
+        raise TerminalError("declined")
+
+    async def code(ctx: Context) -> None:
+        await asyncio.gather(line(ctx), decline())
+
+    service = Service("orders")
+    handler = service.handler(code)
+    async with Engine([service, stores]) as engine:
+        run = await engine.send(handler)
+        with pytest.raises(TerminalError, match="declined"):
+            await run.result()
+        assert [each.name for each in detail_of(engine, run.id).journal if each.name] == ["lock"]
+    assert not store.is_asked.is_set()
+
+
 async def test_a_task_that_swallows_the_error_in_a_loop_does_not_hold_the_run():
     async def insist(ctx):
         while True:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from holdfast import RetryableError, RetryPolicy, Service, TerminalError, step_attempt
 
-newsletter = Service("newsletter", retry=RetryPolicy(max_attempts=1), on_max_attempts="fail")
+newsletter = Service("newsletter")
 READERS = ("ada@example.org", "bob@busy.example.org", "carol")
 outcomes: dict[str, str] = {}
 """By address, what has become of the latest mail."""
@@ -24,7 +24,7 @@ def note_bounce(issue: int, address: str, *, error: TerminalError) -> None:
     outcomes[address] = f"issue {issue} bounced: {error.message}"
 
 
-@newsletter.task(rate="10/s", retry=RetryPolicy(max_attempts=3), on_failure=note_bounce)
+@newsletter.task(rate="10/s", retry=RetryPolicy(max_attempts=3), on_max_attempts="fail", on_failure=note_bounce)
 def deliver(issue: int, address: str) -> None:
     if "@" not in address:
         raise TerminalError("no such address")

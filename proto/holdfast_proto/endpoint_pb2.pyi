@@ -904,6 +904,8 @@ class Open(_message.Message):
     DEADLINE_AT_MS_FIELD_NUMBER: _builtins.int
     IS_UNATTENDED_FIELD_NUMBER: _builtins.int
     FOLLOWS_FAILURE_FIELD_NUMBER: _builtins.int
+    IS_MAX_ATTEMPTS_SET_FIELD_NUMBER: _builtins.int
+    IS_CLEANUP_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
     HAS_LOAD_FIELD_NUMBER: _builtins.int
     service: _builtins.str
@@ -992,6 +994,10 @@ class Open(_message.Message):
     """An attempt has failed since the last stored command, so the node may refuse this one's first commands again. The
     endpoint then begins no step until they are durable.
     """
+    is_max_attempts_set: _builtins.bool
+    """by the code or an operator; otherwise `max_attempts` is only the default"""
+    is_cleanup: _builtins.bool
+    """the invocation is a saga's undo or a failure handler, or works for one"""
     load: _builtins.int
     """selects its reserve of memory; see sessions/loads.py"""
     has_load: _builtins.bool
@@ -1094,12 +1100,14 @@ class Open(_message.Message):
         deadline_at_ms: _builtins.int = ...,
         is_unattended: _builtins.bool = ...,
         follows_failure: _builtins.bool = ...,
+        is_max_attempts_set: _builtins.bool = ...,
+        is_cleanup: _builtins.bool = ...,
         load: _builtins.int = ...,
         has_load: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state_fetching", b"state_fetching"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "follows_failure", b"follows_failure", "foreign_input", b"foreign_input", "handler", b"handler", "has_load", b"has_load", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "load", b"load", "log", b"log", "lost_fields", b"lost_fields", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "attempt", b"attempt", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "follows_failure", b"follows_failure", "foreign_input", b"foreign_input", "handler", b"handler", "has_load", b"has_load", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_cleanup", b"is_cleanup", "is_max_attempts_set", b"is_max_attempts_set", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "load", b"load", "log", b"log", "lost_fields", b"lost_fields", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -489,7 +489,8 @@ def _readiness(core: NodeCore, releases: PeerReleases | None) -> tuple[bool, dic
 
 def _defaults(config: Config) -> Settings:
     given = {name: value for name, value in msgspec.structs.asdict(config.services).items() if value is not None}
-    return Settings(**given, explicit_retentions=frozenset(given.keys() & Settings().retentions_max))
+    explicit = frozenset(given.keys() & Settings().retentions_max)
+    return Settings(**given, explicit_retentions=explicit, is_max_attempts_set="retry_max_attempts" in given)
 
 
 def _ingress_options(config: Config) -> IngressOptions:

@@ -64,7 +64,7 @@ class Placement:
         is_direct: bool,
     ) -> None:
         origin = self._origin = draws.origin
-        self._invocation, self._draws, self._name, self._is_direct = invocation, draws, name, is_direct
+        self._invocation, self._draws, self._name, self.is_direct = invocation, draws, name, is_direct
         self._code = getattr(function, "__code__", None)
         self._purpose = f"transaction {name}"
         self._seen: _Seen = draws.seen_calls.setdefault(self._purpose, _Seen())
@@ -107,7 +107,7 @@ class Placement:
 
     def stop(self, error: Exception) -> BaseException:
         """Return what to raise so that the step ends with ``error``, whatever the code around a direct call catches."""
-        if not self._is_direct:
+        if not self.is_direct:
             return error
         self._origin.refusal = self._origin.refusal or error
         return StepStopped(str(error))
@@ -118,7 +118,7 @@ class Placement:
         """Raise unless the committed row with this column ``arguments`` is the record of this call."""
         if stored is None or self.call.record.matches(Record.parse(stored)):
             return
-        if self._is_direct:
+        if self.is_direct:
             raise self._moved() if self._position else self._ambiguous()
         raise UsageError(
             f"the transaction step {self._name!r} was committed before with other arguments, so nothing was "

@@ -273,7 +273,7 @@ def test_a_retried_job_has_its_own_result():
             raise ConnectionError
         return len(runs)
 
-    service, task = task_of(flaky)
+    service, task = task_of(flaky, retry=RetryPolicy())
     assert play(service, lambda rig: rig.client.call(task)) == 3
 
 

@@ -44,9 +44,8 @@ def test_a_task_that_gives_up_calls_its_failure_handler() -> None:
     ("options", "error", "attempts"),
     [
         ({}, KeyError(), 1),
-        ({}, RetryableError(after=60), 1),
         ({"at_most_once": True}, KeyError(), 1),
-        ({"retry": RetryPolicy(max_attempts=5)}, RetryableError(after=60), 5),
+        ({"retry": RetryPolicy(max_attempts=5), "on_max_attempts": "fail"}, RetryableError(after=60), 5),
         ({"retry": RetryPolicy(max_attempts=5), "raises": TimeoutError}, TimeoutError(), 1),
     ],
 )

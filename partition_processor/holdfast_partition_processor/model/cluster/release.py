@@ -270,6 +270,7 @@ WAITING_CHANGES = (
     "A text file for an agent gets plain line ends, and UTF-16 must be declared.",
     "An inner saga is undone with its outer one by default.",
     "A codec also encodes the messages of errors.",
+    "An exception fails a task's job, unless retries were asked for.",
     "Integer keys and time zones survive, and a write that would lose a subclass's fields pauses the run.",
     "More than 1,000 failed steps of one invocation keep their counts and delays.",
     "A step that is retried beside more than 15 other emitting steps retracts all its items.",

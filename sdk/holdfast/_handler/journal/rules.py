@@ -63,6 +63,8 @@ DETAIL_RULES = 5
 """The OpenAI Agents SDK gets a tool's usage, a session's window, and all events; see `agents.openai_agents._run`."""
 SCRATCH_RULES = 5
 """A node that allows these rules records claims on scratch folders, also in journals with earlier rules."""
+FAILING_JOB_RULES = 6
+"""An exception fails a job, unless retries were asked for. Earlier nodes don't report who has asked."""
 TEXT_RULES = 6
 """A text file for an agent gets plain line ends, and UTF-16 must be declared. `agents._files` has this number too."""
 LARGE_VALUE_RULES = 6

@@ -312,7 +312,7 @@ def test_a_task_that_gives_up_calls_its_failure_task(other, options, executions)
 
 
 async def test_the_timeout_limits_each_execution(other):
-    @other.task(timeout=0.01)
+    @other.task(timeout=0.01, retry=RetryPolicy())
     async def hang_once() -> int:
         if holdfast.step_attempt() == 1:
             await asyncio.Event().wait()
@@ -462,7 +462,7 @@ def test_a_running_task_survives_its_rewrite_as_a_handler(other):
             raise ConnectionError
         return f"{user}.{kind}"
 
-    task, rewritten = other.task(timeout="1m")(build), Service("other")
+    task, rewritten = other.task(timeout="1m", retry=RetryPolicy())(build), Service("other")
 
     @rewritten.handler(name="build")
     async def build_and_mail(ctx: Context, user: int, kind: str) -> str:

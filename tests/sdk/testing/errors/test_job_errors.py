@@ -29,6 +29,7 @@ from holdfast.testing import Engine
 from tests.waiting import SECONDS_MAX, until
 
 RESULT_BYTES_MAX = 10_000
+RETRIED = {"retry": RetryPolicy()}
 ONE_ATTEMPT = {"retry": RetryPolicy(max_attempts=1), "on_max_attempts": "fail"}
 
 
@@ -78,6 +79,7 @@ async def run_to_failure(jobs, task):
         ({"raises": TimeoutError}, TimeoutError, True),
         ({"at_most_once": True}, KeyError, True),
         (ONE_ATTEMPT, KeyError, True),
+        ({}, KeyError, True),
         ({"raises": (LookupError, Exception)}, KeyError, False),
         ({"raises": KeyError, "at_most_once": True}, KeyError, False),
         ({"raises": Exception}, TerminalError, False),
@@ -188,7 +190,7 @@ class SlowOnce:
 )
 async def test_a_late_success_counts_unless_the_task_knew_of_its_timeout(jobs, errors_of, option, ending, counts):
     slow = SlowOnce(ending)
-    export = slow.task_of(jobs, **{option: 0.05})
+    export = slow.task_of(jobs, retry=RetryPolicy(), **{option: 0.05})
     async with Engine([jobs]) as engine:
         job = await engine.send(export)
         await until(lambda: engine._driver.app.steps.abandoned.threads)
@@ -198,7 +200,7 @@ async def test_a_late_success_counts_unless_the_task_knew_of_its_timeout(jobs, e
     assert errors_of(job) == []
 
 
-@pytest.mark.parametrize("options", [{}, {"raises": TimeoutError}, {"at_most_once": True}, ONE_ATTEMPT])
+@pytest.mark.parametrize("options", [RETRIED, {}, {"raises": TimeoutError}, {"at_most_once": True}, ONE_ATTEMPT])
 async def test_a_thread_that_outlives_its_job_is_logged_only_if_it_was_retried(jobs, errors_of, monkeypatch, options):
     monkeypatch.setattr(retry_rules, "THREAD_WAIT_SECONDS_MAX", 0.01)
     slow = SlowOnce()
@@ -208,4 +210,4 @@ async def test_a_thread_that_outlives_its_job_is_logged_only_if_it_was_retried(j
         with pytest.raises(TerminalError):
             await job.result()
         await slow.finish(engine)
-    assert ["raises=TimeoutError" in each.getMessage() for each in errors_of(job)] == [not options]
+    assert ["raises=TimeoutError" in each.getMessage() for each in errors_of(job)] == [options is RETRIED]

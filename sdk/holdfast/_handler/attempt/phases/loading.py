@@ -8,7 +8,7 @@ from holdfast._handler.attempt.phases.ready import Ready
 from holdfast._handler.journal.errors import ProtocolError
 from holdfast._handler.journal.size import LARGE_VALUE_BYTES, WARNING_DIVISOR, warn_of_large_value
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.features.passed_headers import SAGA_HEADER
+from holdfast_proto.features.passed_headers import FOR_COMMIT, SAGA_HEADER
 from holdfast_proto.journal.framing import (
     JOURNAL_BYTES_DEFAULT,
     MessageType,
@@ -85,7 +85,8 @@ class Loading(Phase):
         if READINGS_TAG[0] in body and message.readings:
             attempt.journal.create_readings().load(message.readings)
         if len(body) > SEARCHED_BYTES_MAX or body.find(_SAGA_HEADER) >= 0:
-            invocation.has_saga_header = any(each.key == SAGA_HEADER for each in invocation.raw_headers)
+            marks = [each.value for each in invocation.raw_headers if each.key == SAGA_HEADER]
+            invocation.has_saga_header, invocation.works_for_commit = bool(marks), FOR_COMMIT in marks
         if opening.traceparent:
             invocation.trace_id = opening.traceparent.split("-")[1]
             invocation.has_traceparent = True

@@ -287,3 +287,5 @@ class SagaBlock:
 
 SAGA_BLOCK = cast("ContextVar[SagaBlock | None]", CURRENT_BLOCK)
 """`CURRENT_BLOCK`, which only sagas set."""
+IS_COMMIT: ContextVar[bool] = ContextVar("holdfast_is_commit", default=False)
+"""Whether a step or a call that is issued now is that of `Saga.commit`."""

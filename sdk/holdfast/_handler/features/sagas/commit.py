@@ -13,7 +13,8 @@ from functools import partial
 from typing import Any, cast
 
 from holdfast._calls.wire import decode_none, from_failure
-from holdfast._handler.features.sagas.attempt_sagas import IS_COMMIT, AttemptSagas
+from holdfast._handler.features.sagas.attempt_sagas import AttemptSagas
+from holdfast._handler.features.sagas.block import IS_COMMIT
 from holdfast._handler.features.sagas.commits import COMMITTED_KEY
 from holdfast._handler.journal.waiter import WatchedWaiter
 from holdfast._handler.runners.async_runner import AsyncRunner, GuardedFuture

@@ -12,9 +12,11 @@ from holdfast._handler.diagnostics.subprocess_output import error_output
 from holdfast._handler.steps.attempt.owner import StepOwner
 from holdfast._handler.steps.model import at_most_once
 from holdfast._handler.steps.model.step import Step
-from holdfast._handler.steps.process.retry_rules import is_final, may_retry
+from holdfast._handler.steps.process.retry_rules import fails_job, is_final, may_retry
 from holdfast.errors import TerminalError
 from holdfast_proto import endpoint_pb2 as ep
+
+RETRY_ADVICE = "(not retried: for retries, give the task retry=RetryPolicy(...), or raise RetryableError)"
 
 
 class FinalFailure(NamedTuple):
@@ -33,6 +35,8 @@ def unless_retried(
     if not step.is_last_attempt:
         if is_final(step, error):
             return _declared(step, error, owner)
+        if fails_job(step, error):
+            return _give_up(step, TerminalError(f"{_failed_with(step, error).message} {RETRY_ADVICE}"), error, owner)
         if not owner.failures.uses_up_attempts(step, ep.FAIL, step.failures) and may_retry(
             step, step.total_elapsed_ms(now_ms())
         ):

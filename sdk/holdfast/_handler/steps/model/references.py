@@ -119,6 +119,7 @@ class StepOrigin(msgspec.Struct, eq=False):
     has_used_reference: bool = False  # An execution has taken a UUID. The step's result records that for a reset.
     described_calls: dict[bytes, Any] = {}  # The arguments of each transaction, which `Placement` keeps for a retry.
     uncommitted: dict[bytes, None] = {}  # The transactions that have begun and have no result. A set costs more.
+    is_opening_transaction: bool = False  # It is a transaction step, whose wrapper has not called the function yet.
     refusal: Exception | None = None  # It replaces the execution's outcome, since the function may have caught it.
 
     @property

@@ -138,6 +138,10 @@ class Execution:
         return False
 
     @property
+    def is_cut_off(self) -> bool:
+        return False
+
+    @property
     def timeout_reason(self) -> str:
         return ""
 

@@ -32,7 +32,7 @@ from holdfast._handler.steps.process.execution import (
     wrap_exit,
 )
 from holdfast._handler.steps.process.local_limits import LocalLimit
-from holdfast._handler.steps.process.retry_rules import thread_wait_seconds
+from holdfast._handler.steps.process.retry_rules import fails_job, thread_wait_seconds
 from holdfast._handler.steps.process.thread_call import ThreadCall
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import UsageError
@@ -53,6 +53,7 @@ class GuardedExecution(Execution):
         "_has_expired",
         "_has_result",
         "_is_awaiting_thread",
+        "_is_cut_off",
         "_is_process_ending",
         "_overdue_until",
         "_progress_at",
@@ -72,10 +73,15 @@ class GuardedExecution(Execution):
         self._progress_at = 0.0  # when the function was called or last reported progress; its thread may write this
         self._reason = ""  # which of its timeouts has expired
         self._is_awaiting_thread = False
+        self._is_cut_off = False
         self._has_result = False  # The function has returned, and only the interceptors are left.
         self._overdue_until = 0.0  # once its time is up, if its coroutine may wait for its threads until then
         self._is_process_ending = False  # so its thread ends before the retry
         self._thread_wait: asyncio.Event | None = None  # after a timeout; setting it ends the wait for the thread
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self._is_cut_off
 
     @property
     def timeout_reason(self) -> str:
@@ -103,7 +109,7 @@ class GuardedExecution(Execution):
         if self._task is not None and not self._task.done() and not self._timeout.expired():
             if self._timer is not None:
                 self._timer.cancel()
-            self._reason = f"was stopped, because {reason}"
+            self._reason, self._is_cut_off = f"was stopped, because {reason}", True
             self._timeout.reschedule(self._facilities.loop.time())
 
     def start(self) -> None:
@@ -179,7 +185,8 @@ class GuardedExecution(Execution):
             self._leave_threads()
             await self._wait_for_threads(error)
             self._warn_unless_awaited()
-            self._expect_late_success()
+            if not fails_job(step, error):
+                self._expect_late_success()
             raise
         except (SystemExit, KeyboardInterrupt) as error:
             raise wrap_exit(error) from error
@@ -211,7 +218,8 @@ class GuardedExecution(Execution):
         if self._leftovers() and not (step.is_settled or self._is_process_ending):
             facilities.abandoned.note_outlasted(invocation_id, (step.completion_id,))
             advice = "set timeouts on its blocking calls" + ("" if facilities.hard_limit else f"; {HARD_LIMIT_ADVICE}")
-            logger.warning("%s is retried although its thread still runs: %s", step.title, advice)
+            outcome = "fails" if fails_job(step, error) else "is retried"
+            logger.warning("%s %s although its thread still runs: %s", step.title, outcome, advice)
 
     def _log_wait(self, seconds: float) -> None:
         logger.warning("%s has timed out, and waits up to %.3g s for its thread to end", self._step.title, seconds)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextvars import ContextVar
+from typing import cast
 
+from holdfast._handler.attempt.newer_fields import ForeignValue
+from holdfast._handler.journal.rules import FAILING_JOB_RULES
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.abandoned_threads import THREAD_WAIT_SECONDS_MAX
+from holdfast._values.annotations import plain_function
 from holdfast.errors import FinalError, RetryableError
 from holdfast.retry_policy import RetryPolicy, to_ms
 from holdfast_proto import endpoint_pb2 as ep
@@ -43,6 +47,35 @@ def is_final(step: Step, error: BaseException) -> bool:
         return False
     is_retried = isinstance(error, RetryableError) or (step.retry is not None and step.retry.ends)
     return not step.policy.raises.should_retry(error, default=is_retried)
+
+
+def fails_job(step: Step, error: BaseException) -> bool:
+    """Return whether an error that is not `is_final` ends a task's job, because nobody has asked for a retry.
+
+    A retry would repeat all that the function has done. An undo, a commit and a failure handler are retried all the
+    same, since nothing could make up for their failure.
+    """
+    invocation, origin, execution = step.invocation, step.origin, step.execution
+    function = invocation.unretried_step
+    if function is None or origin is None or execution is None or invocation.rules < FAILING_JOB_RULES:
+        return False
+    if plain_function(step.function) is not plain_function(function):  # It is the step of an interceptor.
+        return False
+    opening = origin.latest_opening
+    if opening.is_max_attempts_set or opening.is_cleanup or invocation.works_for_commit:
+        return False
+    if not execution.has_begun or origin.is_opening_transaction:
+        return False
+    if execution.is_cut_off or step.is_settled:  # The former is like a crash, and the latter ends as cancelled.
+        return False
+    is_chosen = step.policy.raises is not None and error in step.policy.raises  # by ``retry_if``
+    return not (is_chosen or step.requested_ms is not None or _asks_for_retry(error))
+
+
+def _asks_for_retry(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_asks_for_retry, cast("BaseExceptionGroup[BaseException]", error).exceptions))
+    return isinstance(error, RetryableError | ForeignValue)
 
 
 def may_retry(step: Step, elapsed_ms: int) -> bool:

@@ -5655,6 +5655,8 @@ class Trouble(_message.Message):
         """A step's retry needs a replay, and has long been waiting for the steps that run beside it."""
         SET_ASIDE: Trouble._Kind.ValueType  # 35
         """An invocation has set aside a mistyped message, and still waits for a valid one."""
+        DROPPED_START: Trouble._Kind.ValueType  # 36
+        """A start was dropped because invocation_id holds its key, and the sender was not told."""
         EMPTY_BESIDE_BACKUP: Trouble._Kind.ValueType  # 59
         """Of the cluster:
         The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5749,6 +5751,8 @@ class Trouble(_message.Message):
     """A step's retry needs a replay, and has long been waiting for the steps that run beside it."""
     SET_ASIDE: Trouble.Kind.ValueType  # 35
     """An invocation has set aside a mistyped message, and still waits for a valid one."""
+    DROPPED_START: Trouble.Kind.ValueType  # 36
+    """A start was dropped because invocation_id holds its key, and the sender was not told."""
     EMPTY_BESIDE_BACKUP: Trouble.Kind.ValueType  # 59
     """Of the cluster:
     The nodes started empty, although backup.url holds an archive of this cluster.
@@ -5805,6 +5809,8 @@ class Trouble(_message.Message):
         """UNREACHABLE: a worker of the version was refused, because its release is too old."""
         NOT_DEPLOYED: Trouble._Circumstance.ValueType  # 31
         """STRANDED: their service or handler is not registered, or not exported to their namespace."""
+        OF_WORKFLOW: Trouble._Circumstance.ValueType  # 40
+        """DROPPED_START: the key is that of a failed workflow, which rerun_failed can replace."""
         BY_OPERATOR: Trouble._Circumstance.ValueType  # 3
         """PAUSED: a person has paused them."""
         AT_QUOTA: Trouble._Circumstance.ValueType  # 4
@@ -5843,6 +5849,8 @@ class Trouble(_message.Message):
     """UNREACHABLE: a worker of the version was refused, because its release is too old."""
     NOT_DEPLOYED: Trouble.Circumstance.ValueType  # 31
     """STRANDED: their service or handler is not registered, or not exported to their namespace."""
+    OF_WORKFLOW: Trouble.Circumstance.ValueType  # 40
+    """DROPPED_START: the key is that of a failed workflow, which rerun_failed can replace."""
     BY_OPERATOR: Trouble.Circumstance.ValueType  # 3
     """PAUSED: a person has paused them."""
     AT_QUOTA: Trouble.Circumstance.ValueType  # 4

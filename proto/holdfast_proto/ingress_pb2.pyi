@@ -91,6 +91,7 @@ class InvokeRequest(_message.Message):
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
     START_SHAPE_FIELD_NUMBER: _builtins.int
     START_DECLARATION_FIELD_NUMBER: _builtins.int
+    REFUSES_FAILED_KEY_FIELD_NUMBER: _builtins.int
     body: _builtins.bytes
     idempotency_key: _builtins.str
     correlation_id: _builtins.int
@@ -116,6 +117,10 @@ class InvokeRequest(_message.Message):
     """like shape, for the run's input in the header x-holdfast-start"""
     start_declaration: _builtins.str
     """like declaration, for that input"""
+    refuses_failed_key: _builtins.bool
+    """For a send: if its key names work that has failed, or was cancelled or killed, refuse it with 409 and the reason
+    failed-key. Without this, it counts as previously accepted. Leave it out when repeating a request that may have arrived.
+    """
     @_builtins.property
     def target(self) -> Global___Target: ...
     @_builtins.property
@@ -143,10 +148,11 @@ class InvokeRequest(_message.Message):
         lacks_codec: _builtins.bool = ...,
         start_shape: _builtins.str = ...,
         start_declaration: _builtins.str = ...,
+        refuses_failed_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "identity", b"identity", "send", b"send", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "lacks_codec", b"lacks_codec", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_declaration", b"start_declaration", "start_shape", b"start_shape", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "attach_to", b"attach_to", "body", b"body", "correlation_id", b"correlation_id", "declaration", b"declaration", "headers", b"headers", "idempotency_key", b"idempotency_key", "identity", b"identity", "lacks_codec", b"lacks_codec", "refuses_failed_key", b"refuses_failed_key", "send", b"send", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_declaration", b"start_declaration", "start_shape", b"start_shape", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

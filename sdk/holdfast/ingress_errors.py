@@ -3,9 +3,9 @@
 ====================  =====================================================================================
 IngressError          the node refused the request; nothing was started. ``code`` is an HTTP status: 400 not
                       understood, 401 or 403 not allowed for this token, 404 no such service, handler or
-                      invocation, 409 not possible in the invocation's status, 412 the cluster was restored
-                      while a producer ran, 413 too large, 422 idempotency key used with another body, 470 no
-                      result yet, 501 a node runs an earlier release
+                      invocation, 409 not possible in the invocation's status, as when a send's key names failed
+                      work, 412 the cluster was restored while a producer ran, 413 too large, 422 idempotency key
+                      used with another body, 470 no result yet, 501 a node runs an earlier release
 InputRefused          400: an invalid input for ``debounce`` or ``cancel_running``; also a TerminalError
 Unavailable           503: no node responds, or it is not ready, and retries did not succeed in time; 429: the
                       service was overloaded until the timeout, and nothing was started

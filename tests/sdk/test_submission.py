@@ -23,7 +23,7 @@ def failure(kind: str) -> AttemptFailed:
 
 
 def new_submission() -> Submission:
-    request = pb.InvokeRequest()
+    request = pb.InvokeRequest(refuses_failed_key=True)
     request.target.service = "bank"
     return Submission(request, Identities(), Placement())
 
@@ -59,3 +59,11 @@ def test_a_refusal_without_a_suggested_key_is_reported_as_it_is() -> None:
     refused = AttemptFailed(error, is_refusal=True, may_have_started=False)
     assert submission.after(refused) is Next.GIVE_UP
     assert submission.reported(refused.error) is error
+
+
+@pytest.mark.parametrize("kind", FAILURES)
+def test_a_send_that_may_have_arrived_is_not_refused_for_a_later_failure(kind: str) -> None:
+    submission = new_submission()
+    assert submission.next_attempt().refuses_failed_key
+    submission.after(failure(kind))
+    assert submission.next_attempt().refuses_failed_key == (kind != "lost")

@@ -263,8 +263,8 @@ PROCESSOR_MUTANTS = (
         f"{PROCESSOR}.machine.invocation.calls",
         (
             (
-                "elif _is_duplicate_request(update, command):",
-                "elif update.row.status is not Status.COMPLETED and _is_duplicate_request(update, command):",
+                "elif is_duplicate_request(update.row, command):",
+                "elif update.row.status is not Status.COMPLETED and is_duplicate_request(update.row, command):",
             ),
             ("return retention.is_expired(holder.row, context.now_ms) and", "return holder.row.completed_ms > 0 and"),
         ),

@@ -26,6 +26,7 @@ class Reason(StrEnum):
     TAKES_NO_BODY = "takes-no-body"
     INVALID_INPUT = "invalid-input"  # The call would supersede another, and then fail for its input.
     NEEDS_CODEC = "needs-codec"  # The service has a codec, and the client has none.
+    FAILED_KEY = "failed-key"  # A send's key names work that has failed, or was cancelled or killed.
     NOTHING_CHANGED = "nothing-changed"  # An operation that is unavailable has certainly had no effect.
     STOPPING = "stopping"  # The node stops, and another one can serve the request.
     UNKNOWN_METHOD = "unknown-method"  # The node that was asked runs an earlier release.

@@ -411,6 +411,14 @@ async def backfill(bank):
     assert {order for order, _ in bank.paid} == {"healthy", "schedule_missed", "schedule_skipped"}
 
 
+async def dropped_start(bank):
+    await bank.disturb()
+    bank.is_down = False
+    reset, _ = commands_in(bank.described("dropped_start", invocation_id=bank.ids["declined"], invocations=1))
+    async with bank.paying_only([("declined", bank.on(2))]):
+        await bank.paste(f"`holdfast {reset}`")
+
+
 async def inspection(bank):
     await command(bank.node, "schedules", "create", "report", "shop/pay", '"report"', "--cron", "0 0 29 2 *")
     async with bank.paying_only([]):
@@ -430,6 +438,7 @@ ROWS = {
     "release_crashing": release_crashing,
     **dict.fromkeys(("disk_full", "disk_filling"), full_disk),
     "deadlock": deadlock,
+    "dropped_start": dropped_start,
     **dict.fromkeys(("limit_stuck", "queue_stuck", "object_stuck", "set_aside"), inspection),
     **dict.fromkeys(("schedule_blocked", "schedule_failed"), inspection),
     "limit_stopped": limit_stopped,

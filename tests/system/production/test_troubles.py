@@ -49,6 +49,7 @@ OUTAGE = {"no_leader", "no_coordinator", "node_down", "log_unavailable"}
 """Home shows these as one item."""
 STANDSTILL = {"failing", "backing_off", "limit_stopped", "limit_stuck", "object_stuck", "deadlock", "queue_stuck"}
 STANDSTILL |= {"overloaded", "schedule_failed", "schedule_skipped", "saga_waiting", "retry_waiting", "set_aside"}
+STANDSTILL |= {"dropped_start"}
 SURROUNDINGS = {"source_blocked", "certificate_expiring", "backup_failing", "service_paused", "under_replicated"}
 IN_PROMETHEUS = (
     'ALERTS{alertname=~"HoldfastError|HoldfastWarning",alertstate="firing"}'
@@ -271,6 +272,7 @@ def test_work_that_stands_still(site: Site) -> None:
         site.send(target)
     site.send("mail/dispatch")
     site.send("mail/publish")
+    site.send("orders/remind")
     approval = site.done("send", "orders/sign")
     site.done("invocations", "signal", approval, "decision", '"true"')
     site.done("invocations", "signal", approval, "go", "true")
@@ -287,6 +289,7 @@ def test_work_that_stands_still(site: Site) -> None:
     site.done("invocations", "kill", site.trouble("deadlock")["invocation_id"], "--yes")
     eventually(lambda: "has not ended" not in site.trouble("schedule_skipped")["reason"], "the stuck run has ended")
     site.backfill("schedule_skipped")
+    site.done("invocations", "reset", site.trouble("dropped_start")["invocation_id"], "--yes")
     site.done("invocations", "signal", approval, "decision", "true")
     site.wait_until_cleared(*STANDSTILL)
     assert len(site.webhook.lines(r"RESOLVED \w+: orders/ship works again")) == 1

@@ -50,6 +50,19 @@ async def report(ctx: Context) -> None:
 
 
 @orders.handler
+async def notify(ctx: Context) -> None:
+    check(error=TerminalError)
+
+
+@orders.handler
+async def remind(ctx: Context) -> None:
+    try:
+        await ctx.options(idempotency_key="reminder").call(notify)
+    except TerminalError:
+        ctx.options(idempotency_key="reminder").send(notify)
+
+
+@orders.handler
 async def sign(ctx: Context) -> None:
     await ctx.signal("go", bool)
     await ctx.signal("decision", bool)

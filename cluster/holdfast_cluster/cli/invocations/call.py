@@ -153,7 +153,8 @@ def send(
     """Start an invocation without waiting for its result.
 
     Returns as soon as it is durable. `holdfast invocations attach ID` waits for the result. TARGET and BODY are as for
-    `holdfast call`.
+    `holdfast call`. It fails if its workflow key or idempotency key names work that has failed, or was cancelled or
+    killed.
 
     \b
     Examples:
@@ -167,6 +168,7 @@ def send(
         if is_dry_run():
             print_dry_run_of_call(node, request.target, as_json)
             return
+        request.refuses_failed_key = True
         message = ingress_pb2.SendRequest(request=request)
         if isinstance(delay, datetime):
             message.execute_at_ms = round(delay.timestamp() * 1000)

@@ -370,6 +370,8 @@ class SendRequest(InvokeRequest):
     """For an identified request, the partition key that this node would have chosen."""
     finds_only_its_own = False
     """Whether the request only looks for the invocation of its own earlier attempt."""
+    refuses_failed_key = False
+    """Whether the client wants an error if its key names failed work."""
 
     def on_accepted(self, previously: bool, execute_at_ms: int) -> None:
         """Report that the invocation is durable. ``previously`` means that an earlier request started it."""
@@ -377,7 +379,10 @@ class SendRequest(InvokeRequest):
 
     def on_answer(self, answer: Answer) -> None:
         assert isinstance(answer, Accepted), answer
-        self.on_accepted(answer.previously and not self.finds_only_its_own, answer.execute_at_ms)
+        if answer.failed_key is not None:
+            self.answered(answer.failed_key)
+        else:
+            self.on_accepted(answer.previously and not self.finds_only_its_own, answer.execute_at_ms)
 
 
 class SignalRequest(IngressRequest):

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from holdfast_cluster.core.routing import ingress_error
+from holdfast_cluster.core.routing import failed_keys, ingress_error
 from holdfast_cluster.core.routing.admin_error import AdminError, NotPartitionLeader, Unavailable
 from holdfast_cluster.core.routing.admission import Admission
 from holdfast_cluster.core.routing.answers import refusal_of_answer
@@ -77,6 +77,7 @@ from holdfast_partition_processor.model.ids import publication_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import EVENT_PUBLICATIONS, EVENT_WAITS
 from holdfast_proto.features.events import Receipt
+from holdfast_proto.features.refusals import Reason
 from holdfast_proto.names.identifiers import decode_invocation_id
 
 logger = logging.getLogger(__name__)
@@ -332,7 +333,17 @@ class LocalLeader(RequestHolder):
             if previously or reply.detail == DUPLICATE_REQUEST:
                 row = self.processor.invocation(request.id)
                 execute_at_ms = row.execute_at_ms if row is not None else 0
-            self._answer(request, Accepted(previously, execute_at_ms))
+            failed_key = self._failed_key(question.command, reply) if question.command.reports_failure else None
+            self._answer(request, Accepted(previously, execute_at_ms, failed_key=failed_key))
+
+    def _failed_key(self, command: Invoke, reply: Reply) -> Refused | None:
+        """Return the error for a send whose key names failed work. The run of a new update counts too."""
+        is_new = reply.outcome is _ACCEPTED and reply.detail != DUPLICATE_REQUEST
+        call = command.start if is_new else command
+        if call is None or (holder := failed_keys.failed_holder(self.processor, call)) is None:
+            return None
+        message = failed_keys.refusal_message(holder, call)
+        return Refused(409, message, invocation_id=holder.id, reason=Reason.FAILED_KEY)
 
     def _send_receipt(self, request: Request, event: PublishEvent, reply: Reply) -> None:
         """Respond to a publisher once its subscribers' invocations exist, so that it can use their ids at once.

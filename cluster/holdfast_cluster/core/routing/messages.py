@@ -114,24 +114,6 @@ class Result(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The deployment, service and handler that ran, for a client that named only the invocation's id."""
 
 
-class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The invocation is durable. ``previously`` means that an earlier request started it.
-
-    ``stage`` is set in responses to `Attach`.
-    """
-
-    previously: bool = False
-    execute_at_ms: int = 0
-    stage: str = ""
-
-
-class Replied(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The outcome of applying the command of a `Submit`."""
-
-    outcome: Outcome
-    detail: str = ""
-
-
 class Refused(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """An `IngressError` in transit. In an answer to `Administer`, ``code`` is a gRPC status."""
 
@@ -141,6 +123,26 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=4):
     invocation_id: bytes | None = None
     http_status: int = 0
     reason: str = ""  # A `Reason`, or nothing.
+
+
+class Accepted(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """The invocation is durable. ``previously`` means that an earlier request started it.
+
+    ``stage`` is set in responses to `Attach`.
+    """
+
+    previously: bool = False
+    execute_at_ms: int = 0
+    stage: str = ""
+    failed_key: Refused | None = None
+    """With `Invoke.reports_failure`, the error for a send whose key names failed work. A call gets that failure."""
+
+
+class Replied(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """The outcome of applying the command of a `Submit`."""
+
+    outcome: Outcome
+    detail: str = ""
 
 
 class Deployed(msgspec.Struct, frozen=True, array_like=True, tag=5):

@@ -14,6 +14,7 @@ from functools import cache, partial
 from itertools import islice
 
 from holdfast_cluster.core.routing.admission import Admission
+from holdfast_cluster.core.routing.failed_keys import how_it_ended
 from holdfast_cluster.core.troubles.future_times import is_from_future
 from holdfast_cluster.core.troubles.kinds import advise_in, has_settled
 from holdfast_cluster.core.troubles.listing import TroubleLog, listed
@@ -28,7 +29,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.leader.tracking.missing_code import queued_behind
 from holdfast_partition_processor.leader.tracking.schedule_watch import Condition
 from holdfast_partition_processor.leader.tracking.stalled import StallCause, StalledInvocations
-from holdfast_partition_processor.model.command import Deployment
+from holdfast_partition_processor.model.command import Deployment, HandlerType
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.workers import version_at
 from holdfast_proto.names.identifiers import encode_invocation_id
@@ -106,6 +107,7 @@ class Attention:
         found += self._stranded()
         found += self._missing_code()
         found += self._set_aside()
+        found += self._dropped_starts()
         found += map(copy, self._blockages())
         for trouble in found:
             trouble.nodes.append(self._name)
@@ -231,6 +233,22 @@ class Attention:
                     invocation_id=encode_invocation_id(invocation_id),
                     since_ms=noted.at_ms,
                     reason=f"a mistyped {noted.kind}",
+                )
+
+    def _dropped_starts(self) -> Iterator[pb.Trouble]:
+        """Yield a report for each partition and handler whose keys have dropped starts."""
+        for stalled in self._stalled.values():
+            for holder, count in stalled.dropped.read():
+                is_workflow = holder.target.type is HandlerType.WORKFLOW_RUN
+                yield pb.Trouble(
+                    kind=pb.Trouble.DROPPED_START,
+                    circumstance=pb.Trouble.OF_WORKFLOW if is_workflow else pb.Trouble.ORDINARY,
+                    service=holder.target.service,
+                    handler=holder.target.handler,
+                    invocations=count,
+                    invocation_id=encode_invocation_id(holder.id),
+                    since_ms=holder.dropped_start_ms,
+                    reason=how_it_ended(holder),
                 )
 
     def _paused_partitions(self) -> Iterator[pb.Trouble]:

@@ -13,6 +13,7 @@ from itertools import chain
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from holdfast_partition_processor.leader.tracking.dropped_starts import DroppedStarts
 from holdfast_partition_processor.leader.tracking.missing_code import MissingCode
 from holdfast_partition_processor.leader.tracking.past_attempts import PastAttempts
 from holdfast_partition_processor.leader.tracking.recent import RecentInvocations
@@ -127,7 +128,7 @@ class StalledInvocations:
     """The stalled invocations of one partition, for one term of its leader.
 
     It also owns the trackers of the newest invocations (``recent``), the ``schedules``, the ``waiting`` calls, the
-    ``missing`` code and the ``uncorrected`` messages.
+    ``missing`` code, the ``uncorrected`` messages and the ``dropped`` starts.
     """
 
     def __init__(self, storage: Storage, reconnects: RetryOnReconnect | None = None) -> None:
@@ -141,6 +142,7 @@ class StalledInvocations:
         self.waiting = WaitingCalls(storage)
         self.missing = MissingCode(storage)
         self.uncorrected = UncorrectedMessages(storage)
+        self.dropped = DroppedStarts(storage)
         self._reading: asyncio.TimerHandle | asyncio.Handle | None = None
 
     def start(self) -> None:
@@ -151,6 +153,9 @@ class StalledInvocations:
         """Update the tracking from an invocation's new row."""
         if row.is_record:
             self.recent.copied(row)
+            return
+        if row.extras is not None and row.dropped_start_ms:
+            self.dropped.add(row)
             return
         if row.extras is not None and row.set_aside:
             self.uncorrected.add(row)
@@ -201,6 +206,7 @@ class StalledInvocations:
         self.waiting.close()
         self.missing.close()
         self.uncorrected.close()
+        self.dropped.close()
         self.recent = RecentInvocations()  # It would miss the invocations that later leaders create.
         if self.reconnects is not None:
             self.reconnects.close()
@@ -211,6 +217,8 @@ class StalledInvocations:
             self.recent.found(row)
             if row.extras is not None and row.set_aside and row.status is not Status.COMPLETED:
                 self.uncorrected.add(row)
+            if row.extras is not None and row.dropped_start_ms:
+                self.dropped.add(row)
             if row.has_started and not row.is_record:
                 self.past[row.target.service, row.target.handler].found(row)
             if row.status in STALLED and not (row.retry_count == row.unreached and row.is_spilled):

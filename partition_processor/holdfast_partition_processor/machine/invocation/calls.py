@@ -15,7 +15,7 @@ from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
 from holdfast_partition_processor.machine.ending import endings, failure_handler, left_calls, sharing, standing_work
 from holdfast_partition_processor.machine.events import topics, undelivered
-from holdfast_partition_processor.machine.invocation import access, lifecycle, owners, workflow_updates
+from holdfast_partition_processor.machine.invocation import access, dropped_starts, lifecycle, owners, workflow_updates
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
@@ -64,7 +64,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         gone_callees.refuse(context, command)
     elif update is None:
         _create(context, command)
-    elif _is_duplicate_request(update, command):
+    elif is_duplicate_request(update.row, command):
         _attach_to_existing(context, update, command, _ACCEPTED, DUPLICATE_REQUEST)
     elif _is_repeated_by_restart(update, command):
         if (adopted := _adopt(context, update, command.by_id)) is None:
@@ -123,7 +123,9 @@ def _may_take_turns(command: c.Invoke) -> bool:
 
 def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.Invoke) -> None:
     """Handle a call whose id stays in use."""
-    _record_if_unconsumed(context, update, command)
+    if not dropped_starts.is_refused(context, update.row, command):
+        _record_if_unconsumed(context, update, command)
+    dropped_starts.note_call(context, update, command)
     owners.note_call(context, update, command)
     if command.sink is None or not retention.is_workflow(update.row):  # A handler's call of a workflow is refused.
         _join(context, update, command)
@@ -176,12 +178,11 @@ def apply_refuse_call(context: ApplyContext, command: c.RefuseCall) -> None:
     lifecycle.finish(context, update, value=None, failure=command.failure)
 
 
-def _is_duplicate_request(update: InvocationUpdate, command: c.Invoke) -> bool:
+def is_duplicate_request(row: Invocation, command: c.Invoke) -> bool:
     """Return whether an ingress is repeating the request that started the invocation, after losing its leader.
 
     A unique id suffices to recognize the request. Requests with a hashed id carry a token in ``by_id``.
     """
-    row = update.row
     if command.by is not c.InvokedBy.INGRESS or row.by is not c.InvokedBy.INGRESS or command.by_id != row.by_id:
         return False
     return bool(command.by_id) or (command.idempotency_key is None and not retention.is_workflow(row))
@@ -211,6 +212,7 @@ def _replace_failed_run(context: ApplyContext, failed: InvocationUpdate, command
             context.respond(command.sink, None, c.Failure(SECOND_RUN.code, reason))
         elif not command.request:
             unconsumed.record_call(context, failed.row, command, _as_message(command), reason)
+            dropped_starts.note_call(context, failed, command)
         return
     copy_id = earlier_runs.keep_replaced(context, failed.row)
     retention.purge(context, failed)

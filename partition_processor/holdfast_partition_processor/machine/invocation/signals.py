@@ -104,13 +104,13 @@ def notify_by_name(context: ApplyContext, command: c.NotifySignal, signal: pb.No
     if is_duplicate and access.load_for(context, command) is not None:
         context.reply(command.request, Outcome.IN_PROGRESS)
         return
+    is_told = bool(command.request) or (command.sink is not None and command.sender is None)
     if command.start is not None:
-        workflow_updates.start_if_absent(context, command.start)
+        workflow_updates.start_if_absent(context, command.start, is_answered=is_told)
     if command.sink is not None:
         context.respond(command.sink, value=None, failure=undeliverable(access.load_for(context, command)))
     update = _recipient(context, command)
     if update is None:
-        is_told = command.request or (command.sink is not None and command.sender is None)
         if not (is_told or is_duplicate) and (ended := access.load_even_if_kept(context, command)) is not None:
             unread.late_signal(context, ended.row, signal, command.sent_id)
         _list_if_unknown(context, command, signal)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import sharing
-from holdfast_partition_processor.machine.invocation import lifecycle, waiting_updates
+from holdfast_partition_processor.machine.invocation import dropped_starts, lifecycle, waiting_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal.notification import failure_of, named_signal_key
 from holdfast_partition_processor.machine.reset import earlier_runs
@@ -55,8 +55,10 @@ def run_ended(target: c.Target) -> c.Failure:
     return c.Failure(409, f"the run of {local_name(target.service)}/{target.key} has ended")
 
 
-def start_if_absent(context: ApplyContext, start: c.Invoke) -> None:
-    """Start a workflow's run, unless its key has one. A run that has ended counts until its retention ends."""
+def start_if_absent(context: ApplyContext, start: c.Invoke, *, is_answered: bool) -> None:
+    """Start a workflow's run, unless its key has one. A run that has ended counts until its retention ends.
+
+    ``is_answered`` says whether the sender of the message learns that the run has ended."""
     if start.target.type is not c.HandlerType.WORKFLOW_RUN or len(start.id) != INVOCATION_ID_BYTES:
         return  # A log may hold any command.
     run = load(context, start.id)
@@ -64,6 +66,8 @@ def start_if_absent(context: ApplyContext, start: c.Invoke) -> None:
         earlier_runs.free_expired_key(context, run)
     elif run is not None:
         sharing.note_request(context, run, sink=None)
+        if not is_answered:
+            dropped_starts.note_call(context, run, start)
         return
     lifecycle.create(context, start)
 
@@ -79,7 +83,7 @@ def is_of_replaced_run(context: ApplyContext, row: Invocation) -> bool:
 def accept(context: ApplyContext, command: c.Invoke) -> None:
     """Create a new update's invocation, and deliver it unless it is delayed."""
     if command.start is not None:
-        start_if_absent(context, command.start)
+        start_if_absent(context, command.start, is_answered=dropped_starts.is_answered(command))
     if command.flow is not None or command.deployment:  # Both concern attempts, and it has none.
         command = replace(command, flow=None, deployment="")
     lifecycle.create(context, command, Status.INBOXED)

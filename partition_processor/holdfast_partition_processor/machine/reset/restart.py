@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import cleanup, standing_work
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import lifecycle, owners, references
+from holdfast_partition_processor.machine.invocation import dropped_starts, lifecycle, owners, references
 from holdfast_partition_processor.machine.invocation.attributes import add_to_index
 from holdfast_partition_processor.machine.invocation.queries import callee_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
@@ -87,6 +87,7 @@ def apply_restart(context: ApplyContext, command: c.RestartInvocation) -> None:
     if refused is not None:
         context.reply(command.request, *refused)
         return
+    dropped_starts.clear(context, old)
     new = _copy(context, old, command)
     context.actions.append(StallChanged(new.row))  # Report the new invocation to the leader.
     lifecycle.set_deadline(context, new.row)

@@ -79,7 +79,7 @@ def _deliver_signal(context: ApplyContext, update: InvocationUpdate, signal: c.N
     """If the key has no run, the stand-in stays as failed work, because its sender may have stopped waiting."""
     row = update.row
     if (start := _start_of(row, signal)) is not None:
-        workflow_updates.start_if_absent(context, start)
+        workflow_updates.start_if_absent(context, start, is_answered=False)
     if (failure := signals.undeliverable(access.load_for(context, signal))) is not None:
         lifecycle.finish(context, update, value=None, failure=failure)
         return
@@ -159,7 +159,7 @@ def _become(context: ApplyContext, update: InvocationUpdate, stand_in: StandIn, 
     update.save(context, row.status)
     lifecycle.set_time_limits(context, row)
     if is_update and (start := _start_of(before, call)) is not None:
-        workflow_updates.start_if_absent(context, start)
+        workflow_updates.start_if_absent(context, start, is_answered=bool(before.sinks))
     if before.status is Status.SCHEDULED or row.status is Status.INBOXED:
         return  # It still waits for its time or its turn.
     if is_update:

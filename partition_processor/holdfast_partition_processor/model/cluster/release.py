@@ -250,6 +250,8 @@ CODEC_MARKS_FORMAT = 8
 """From this format on, no node registers a deployment without noting its codec; see `catalog.codecs`."""
 AWAITED_SIGNALS_FORMAT = 8
 """From this format on, a row keeps the signals that a lost attempt was waiting for, for the check of a move."""
+DROPPED_STARTS_FORMAT = 8
+"""From this format on, a row records that its key has dropped a start; see `machine.invocation.dropped_starts`."""
 
 SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
@@ -259,6 +261,7 @@ WAITING_CHANGES = (
     "An event wakes more than 1,000 waiters, and more than 1,000 events of one name and key are kept.",
     "An invocation may have more than 100 open waits for one name and key of an event.",
     "More than 1,000 updates may wait for one workflow.",
+    "`holdfast status` reports a start that was dropped because its key names failed work.",
     "A mistyped signal, answer, event or value of a promise is refused or set aside, and does not fail its run.",
     "An awaited event or a promise from another release of its reader's class waits for code that fits.",
     "A validator refuses a late update at once, so that it does not count for the next stage.",

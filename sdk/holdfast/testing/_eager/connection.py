@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import NoReturn
 
 from holdfast._client.connection import OTHER_BODY
+from holdfast._client.ingress import ingress_error
+from holdfast._client.submission import CONFLICT
 from holdfast._sdk_logger import SdkLogger
 from holdfast.errors import TerminalError, UsageError
 from holdfast.handler import HandlerDefinition
@@ -15,6 +17,7 @@ from holdfast.testing._eager.job import SENDERS, Job, read_call
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.features.endings import CANCELLED_MESSAGE
+from holdfast_proto.features.refusals import Reason
 from holdfast_proto.names.namespaces import DEFAULT
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from holdfast_proto.values.bodies import digest_of
@@ -46,6 +49,9 @@ class JobConnection:
             self.job, first_digest = self._keyed.setdefault((task.path, key), (new, digest))
             if digest != first_digest:
                 raise IngressError(f"this idempotency key of {task.path} was used with other arguments", OTHER_BODY)
+            if (first := self.job.state).failed:
+                problem = f"nothing was started, because this idempotency key names {first.id}, which has failed"
+                raise ingress_error(CONFLICT, f"{problem}. To start over, use a new key", first.id, Reason.FAILED_KEY)
         if self.job is new:
             if is_delayed := sent.delay_ms > 0 or sent.execute_at_ms > self.now_ms():
                 new.state.scheduled_for_ms = sent.execute_at_ms or self.now_ms() + sent.delay_ms

@@ -225,6 +225,7 @@ INVOCATION_COLUMNS: dict[str, Read] = {
     "completion_failure": failure_text,
     "attempt": lambda _, row: row.attempt,
     "cancelled_at": lambda _, row: time_text(row.cancelled_ms),
+    "dropped_start_at": lambda _, row: time_text(row.dropped_start_ms),
     "unread_signals": lambda _, row: row.unread_signals,
     "standing_work": lambda _, row: standing_work.describe(row) or None,
     "detailed_status": lambda _, row: detailed_status(row),

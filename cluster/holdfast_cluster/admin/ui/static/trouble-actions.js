@@ -69,6 +69,7 @@ function pagesOf({ kind, circumstance, service, handler, source, schedule, limit
 			return { "Show what runs": "invocations?status=running" };
 		case "hanging":
 		case "set_aside":
+		case "dropped_start":
 			return { "Show one": first };
 		case "saga_waiting":
 		case "retry_waiting":

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from holdfast import Context, IngressError, Service, TerminalError, Workflow, WorkflowContext
-from holdfast.testing import Engine, eager
+from holdfast.testing import Engine
 
 backfills, shop = Workflow("backfills"), Service("shop")
 exported: list[int] = []
@@ -108,17 +108,6 @@ async def test_a_job(engine: Engine) -> None:
     await first.result()
     assert (await sender.asend(1)).previously_accepted
     assert exported == [1]
-
-
-def test_an_eager_job() -> None:
-    is_down[:] = [True]
-    sender = export_one.options(idempotency_key="k")
-    with eager():
-        with pytest.raises(TerminalError):
-            sender.send(1)
-        with pytest.raises(IngressError) as refused:
-            sender.send(1)
-    assert refused.value.code == 409
 
 
 async def test_a_superseded_call_has_not_failed(engine: Engine) -> None:

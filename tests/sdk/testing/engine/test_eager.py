@@ -110,8 +110,9 @@ def test_a_send_raises_the_jobs_exception(jobs, send):
 
     with pytest.raises(LookupError):
         send(broken.options(idempotency_key="k"))
-    with pytest.raises(TerminalError, match="no row"):
+    with pytest.raises(IngressError) as refused:
         send(broken.options(idempotency_key="k"))
+    assert refused.value.code == 409
 
 
 def test_arguments_results_and_options_are_really_encoded(jobs):

@@ -1002,7 +1002,8 @@ async def test_promises_stay_except_those_that_the_dropped_part_completed() -> N
 
 async def test_of_two_callers_one_starts_a_new_run_of_a_failed_key(engine: Engine) -> None:
     await failed(engine, place["o"])
-    assert (await engine.send(place["o"])).previously_accepted
+    with pytest.raises(IngressError, match="rerun_failed=True"):
+        await engine.send(place["o"])
     handles = await asyncio.gather(*(engine.send(place["o"], rerun_failed=True) for _ in range(2)))
     assert sorted(each.previously_accepted for each in handles) == [False, True]
     assert await handles[0].result() == "shipped"
@@ -1034,7 +1035,8 @@ async def test_a_failed_run_is_not_replaced_while_its_failure_handler_needs_its_
 
     async with Engine([workflow]) as engine:
         await failed(engine, run["w"])
-        assert (await engine.send(run["w"], rerun_failed=True)).previously_accepted
+        with pytest.raises(IngressError, match="once its failure handler has ended"):
+            await engine.send(run["w"], rerun_failed=True)
         await engine.advance("2h")
         assert not (await engine.send(run["w"], rerun_failed=True)).previously_accepted
 

@@ -22,8 +22,9 @@ from holdfast._calls.queue_options import QueueOptions, with_queue_options
 from holdfast._calls.target import checked_handler, split_options
 from holdfast._calls.wire import require_str
 from holdfast._client.request import encode_body, headers_for, written_for
+from holdfast._main_process import refuse_if_repeated
 from holdfast.codec import CODED_HEADER, PLAINTEXT, Codec, encode
-from holdfast.handler import Handler
+from holdfast.handler import Handler, HandlerType
 from holdfast.ingress_errors import IngressError
 from holdfast.retry_policy import When, point_ms, wait_ms
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX
@@ -171,6 +172,8 @@ class Outbox:
         checked_handler(handler)
         given: Any = split_options(handler, kwargs, _KEYWORD_NAMES)
         options = self.options(**given)._options
+        if handler.definition.type is not HandlerType.WORKFLOW_RUN:
+            refuse_if_repeated("send", handler.name, options.get("idempotency_key"))
         body = handler.encode_input(*args, **kwargs)
         headers = headers_for(options.get("headers", {}), handler.content_type)
         if parameters := written_for(handler):
@@ -198,6 +201,8 @@ class Outbox:
         **options: Unpack[StartOptions],
     ) -> Any:
         """See `send_by_name`."""
+        chosen = self.options(**options)._options
+        refuse_if_repeated("send", handler, chosen.get("idempotency_key"))
         encoded, content_type = encode_body(body)
         merged = headers_for({**self._options.get("headers", {}), **(headers or {})}, content_type)
         return _insert(
@@ -207,7 +212,7 @@ class Outbox:
             key=key,
             body=encoded,
             headers=merged,
-            options=self.options(**options)._options,
+            options=chosen,
             codec=self._codec,
         )
 

@@ -72,6 +72,7 @@ def test_no_handler_has_to_import_the_operations_that_it_uses(tmp_path: Path) ->
     clients = {
         "_client.credentials",
         "_client.send_report",
+        "_main_process",
         "client",
         "management",
         "producer",

@@ -5,7 +5,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from holdfast import Context, Service, serve
+from holdfast import Context, Service, SyncClient, is_main_process, serve
 
 service = Service(os.environ["SERVICE"])
 leaked = []
@@ -51,7 +51,20 @@ async def run_program(ctx: Context, directory: str) -> None:
     await ctx.run(lambda: subprocess.call(["sh", "-c", "echo $$ > orphan; exec sleep 100"], cwd=directory))
 
 
+def send_pid() -> bool:
+    with SyncClient(os.environ["HOLDFAST_CONNECT"]) as client:
+        client.send(pid)
+    return is_main_process()
+
+
+@service.handler
+async def send_from_step(ctx: Context) -> bool:
+    return await ctx.run(send_pid)
+
+
 if __name__ == "__main__":
+    if "SENDS_AGAIN" in os.environ and not is_main_process():
+        send_pid()
     if "HOLDFAST_SUPERVISOR_SOCKET" in os.environ and "FAILS_AGAIN" in os.environ:
         raise SystemExit("the address is in use")
     os.chdir("/")

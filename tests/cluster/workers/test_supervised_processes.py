@@ -87,6 +87,7 @@ def test_a_dead_process_is_replaced_and_all_end_with_their_supervisor(real, key,
     supervisor = start(HOLDFAST_PROCESSES="2")
     first = eventually(lambda: len(found := pids(real, key)) == 2 and found, "two processes")
     assert supervisor.pid not in first
+    assert call(real, key, "send_from_step") is False, "a step may send, although its process is not the main one"
     os.kill(min(first), signal.SIGKILL)
     second = eventually(lambda: len(found := pids(real, key)) == 2 and found != first and found, "a replacement")
     assert max(first) in second
@@ -200,6 +201,7 @@ def test_a_hung_process_is_killed_after_the_shutdown_deadline(real, key, start):
     ("variables", "message"),
     [
         ({"HOLDFAST_PROCESSES": "2", "FAILS_AGAIN": "1"}, "exited with status 1 before it served; stopping"),
+        ({"HOLDFAST_PROCESSES": "2", "SENDS_AGAIN": "1"}, "is_main_process()"),
         ({"HOLDFAST_MEMORY_MAX": "1MiB"}, "but the program occupies"),
     ],
 )

@@ -29,6 +29,7 @@ import sys
 from dataclasses import dataclass
 
 from holdfast._first_import import START_DIRECTORY
+from holdfast._main_process import SUPERVISOR_VARIABLE
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.process.health import REPORT_SECONDS, SILENT_SECONDS_MAX, Health, HealthFile
 from holdfast.errors import DefinitionError
@@ -70,7 +71,7 @@ async def _run_program_again(descriptor: int) -> asyncio.subprocess.Process:
         *sys.orig_argv[1:],
         stdin=asyncio.subprocess.DEVNULL,
         pass_fds=[descriptor],
-        env={**os.environ, SOCKET_VARIABLE: str(descriptor)},
+        env={**os.environ, SOCKET_VARIABLE: str(descriptor), SUPERVISOR_VARIABLE: str(os.getpid())},
         cwd=START_DIRECTORY,
         process_group=0,
     )

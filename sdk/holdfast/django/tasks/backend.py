@@ -14,6 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.utils import timezone
 
+from holdfast._main_process import refuse_if_repeated
 from holdfast.django import outbox
 from holdfast.django._sqlite import warn_of_options
 from holdfast.django.tasks._api import BaseTaskBackend, Status, exceptions, normalize_json, signals, task_backends
@@ -53,6 +54,7 @@ class Backend(BaseTaskBackend):
         from holdfast.django.tasks.runner import QUEUE_HEADER
 
         self.validate_task(task)
+        refuse_if_repeated("enqueue", task.module_path, idempotency_key=None)
         record = TaskRecord(
             id=uuid.uuid4(),
             backend=self.alias,

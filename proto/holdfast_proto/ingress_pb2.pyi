@@ -452,6 +452,7 @@ class IngestRecord(_message.Message):
     EXECUTE_AT_MS_FIELD_NUMBER: _builtins.int
     WRITTEN_FOR_FIELD_NUMBER: _builtins.int
     WAITS_FOR_CODE_FIELD_NUMBER: _builtins.int
+    DIGESTS_FIELD_NUMBER: _builtins.int
     LACKS_CODEC_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """greater than the previous record's; there may be gaps"""
@@ -472,6 +473,10 @@ class IngestRecord(_message.Message):
     def target(self) -> Global___Target: ...
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def digests(self) -> Global___RecordDigests:
+        """without them, a repeat is recognised by its offset alone"""
+
     def __init__(
         self,
         *,
@@ -483,11 +488,12 @@ class IngestRecord(_message.Message):
         execute_at_ms: _builtins.int = ...,
         written_for: _builtins.str = ...,
         waits_for_code: _builtins.bool = ...,
+        digests: Global___RecordDigests | None = ...,
         lacks_codec: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "digests", b"digests", "idempotency_key", b"idempotency_key", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "execute_at_ms", b"execute_at_ms", "headers", b"headers", "idempotency_key", b"idempotency_key", "lacks_codec", b"lacks_codec", "offset", b"offset", "target", b"target", "waits_for_code", b"waits_for_code", "written_for", b"written_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "body", b"body", "digests", b"digests", "execute_at_ms", b"execute_at_ms", "headers", b"headers", "idempotency_key", b"idempotency_key", "lacks_codec", b"lacks_codec", "offset", b"offset", "target", b"target", "waits_for_code", b"waits_for_code", "written_for", b"written_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -496,31 +502,73 @@ class IngestRecord(_message.Message):
 Global___IngestRecord: _TypeAlias = IngestRecord  # noqa: Y015
 
 @_typing.final
+class RecordDigests(_message.Message):
+    """The cluster keeps these for some of a sequence's records, always including the first and the last. If a repeated
+    record contradicts them, the stream ends with code 422, and x-holdfast-offset is the offset after which to resume.
+    A producer may use any hash function. Until an upgrade from 0.10.0 is finished, they are ignored.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: _builtins.int
+    SPAN_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    digest: _builtins.int
+    """of this record's content"""
+    span: _builtins.int
+    """of the offsets that `running` covers"""
+    running: _builtins.int
+    """of the content of all records that the producer has sent since it started, including this one"""
+    def __init__(
+        self,
+        *,
+        digest: _builtins.int = ...,
+        span: _builtins.int = ...,
+        running: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "running", b"running", "span", b"span"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordDigests: _TypeAlias = RecordDigests  # noqa: Y015
+
+@_typing.final
 class IngestAck(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OFFSET_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     LAST_DROPPED_FIELD_NUMBER: _builtins.int
+    LAST_COMPARED_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """all records up to this one are durable; after a lost connection, resume after it"""
     history: _builtins.str
     """changes when the cluster is restored or recovered; see IngestBatch"""
     last_dropped: _builtins.int
     """The highest offset of this stream that is known to have started nothing, because the producer had reached it before."""
+    last_compared: _builtins.int
+    """the highest offset of this stream whose digests were found to be as before"""
     def __init__(
         self,
         *,
         offset: _builtins.int = ...,
         history: _builtins.str = ...,
         last_dropped: _builtins.int | None = ...,
+        last_compared: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_dropped", b"_last_dropped", "last_dropped", b"last_dropped"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_compared", b"_last_compared", "_last_dropped", b"_last_dropped", "last_compared", b"last_compared", "last_dropped", b"last_dropped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_dropped", b"_last_dropped", "history", b"history", "last_dropped", b"last_dropped", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_compared", b"_last_compared", "_last_dropped", b"_last_dropped", "history", b"history", "last_compared", b"last_compared", "last_dropped", b"last_dropped", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__last_compared: _TypeAlias = _typing.Literal["last_compared"]  # noqa: Y015
+    _WhichOneofArgType__last_compared: _TypeAlias = _typing.Literal["_last_compared", b"_last_compared"]  # noqa: Y015
     _WhichOneofReturnType__last_dropped: _TypeAlias = _typing.Literal["last_dropped"]  # noqa: Y015
     _WhichOneofArgType__last_dropped: _TypeAlias = _typing.Literal["_last_dropped", b"_last_dropped"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_compared) -> _WhichOneofReturnType__last_compared | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_dropped) -> _WhichOneofReturnType__last_dropped | None: ...
 
 Global___IngestAck: _TypeAlias = IngestAck  # noqa: Y015

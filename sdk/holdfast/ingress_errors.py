@@ -5,7 +5,7 @@ IngressError          the node refused the request; nothing was started. ``code`
                       understood, 401 or 403 not allowed for this token, 404 no such service, handler or
                       invocation, 409 not possible in the invocation's status, as when a send's key names failed
                       work, 412 the cluster was restored while a producer ran, 413 too large, 422 idempotency key
-                      used with another body, 470 no result yet, 501 a node runs an earlier release
+                      or offset used with another body, 470 no result yet, 501 a node runs an earlier release
 InputRefused          400: an invalid input for ``debounce`` or ``cancel_running``; also a TerminalError
 Unavailable           503: no node responds, or it is not ready, and retries did not succeed in time; 429: the
                       service was overloaded until the timeout, and nothing was started
@@ -32,6 +32,8 @@ class IngressError(Exception):
         self.invocation_id = invocation_id
         self.may_have_started = code not in range(400, 500)
         """For a call or send, false if it has certainly started nothing."""
+        self.resume_after: int | None = None
+        """If `Client.ingest` has sent other content at a known offset, the last offset of the earlier sequence."""
         # For the server's own readers of Kafka and databases; see `holdfast_proto.features.refusals`.
         self.reason = ""
         self.offset: int | None = None

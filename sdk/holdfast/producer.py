@@ -7,7 +7,7 @@
             await producer.send(place, line, offset=offset)
 
 The cluster tracks offsets by producer name and drops duplicates. So an interrupted program may restart at the first
-record, or at any that it knows to be durable.
+record, or at any that it knows to be durable. A repeat that provably has other content is refused.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any, ParamSpec, Required, Self, TypedDict, TypeVar, Unpack, o
 
 from holdfast._calls.target import checked_handler, split_options
 from holdfast._client.records import RecordStream
+from holdfast._client.repeated_keys import with_sorted_dicts
 from holdfast._client.request import encode_body, headers_for, target_of, written_for
 from holdfast.handler import Handler
 from holdfast_proto import ingress_pb2 as pb
@@ -88,8 +89,10 @@ class Producer:
 
         Raises IngressError if this or an earlier record was refused: the message names its offset, all records before
         it are durable, and none after it was accepted. With code 412, the cluster was restored and may have lost any
-        record, so send them all again. Also raises Unavailable, CallTimeout, ValueError for an offset that does not
-        increase, and InvalidValue for an argument that can't be serialised.
+        record, so send them all again. With code 422, this name has had other records at these offsets: name a new
+        sequence differently, or continue the same one after the error's ``resume_after``. Also raises Unavailable,
+        CallTimeout, ValueError for an offset that does not increase, and InvalidValue for an argument that can't be
+        serialised.
         """
         checked_handler(handler)
         options: Any = split_options(handler, kwargs, RECORD_OPTION_NAMES)
@@ -102,7 +105,10 @@ class Producer:
     ) -> None:
         """Like `send`, to a handler that this program can't import. ``body`` is sent as JSON, bytes unchanged, None as
         no body."""
-        await self.options(**options).add(pb.Target(service=service, handler=handler, key=key), *encode_body(body))
+        data, content_type = encode_body(body)
+        content = with_sorted_dicts(data, lambda: encode_body(body)[0])
+        target = pb.Target(service=service, handler=handler, key=key)
+        await self.options(**options).add(target, data, content_type, content)
 
 
 class Record:
@@ -116,16 +122,17 @@ class Record:
         """See `Producer.send`."""
         checked_handler(handler)
         body = handler.encode_input(*args, **kwargs)
-        await self._add(target_of(handler), body, handler.content_type, written_for(handler))
+        content = with_sorted_dicts(body, lambda: handler.encode_input(*args, **kwargs))
+        await self._add(target_of(handler), body, handler.content_type, content, written_for(handler))
 
-    async def add(self, target: pb.Target, body: bytes, content_type: str) -> None:
-        await self._add(target, body, content_type, "")
+    async def add(self, target: pb.Target, body: bytes, content_type: str, content: bytes) -> None:
+        await self._add(target, body, content_type, content, "")
 
-    async def _add(self, target: pb.Target, body: bytes, content_type: str, parameters: str) -> None:
+    async def _add(self, target: pb.Target, body: bytes, content_type: str, content: bytes, parameters: str) -> None:
         offset = self._options["offset"]
         headers = headers_for(self._options.get("headers", {}), content_type)
         if offset < 0:
             raise ValueError(f"offset must be 0 or more, not {offset}")
         record = pb.IngestRecord(offset=offset, target=target, body=body, headers=headers, written_for=parameters)
         record.lacks_codec = True
-        await self._stream.add(record)
+        await self._stream.add(record, content)

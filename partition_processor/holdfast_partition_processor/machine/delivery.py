@@ -21,11 +21,15 @@ numbers that its first new record skips are kept as a gap, which it can fill lat
 
 from __future__ import annotations
 
+import msgspec
+
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.cluster.history import BACKUP_FORMAT, HISTORY_START, shipped_key
 from holdfast_partition_processor.model.cluster.release import ALL_GAPS_FORMAT, PRODUCER_GAPS_FORMAT
+from holdfast_partition_processor.model.features.record_marks import MarkRecords, SequenceMarks, add_mark
 
 PARTITIONS_MAX = 1 << 16
 PRODUCER_BYTES = 16
@@ -87,6 +91,26 @@ def _take_from_gap(context: ApplyContext, producer: bytes, sequence: int) -> boo
     gaps = tuple((sequence if after < sequence < before else after, before) for after, before in row.gaps)
     context.storage.put(t.PRODUCER_GAPS, b"", producer, t.ProducerGaps(row.history_start_ms, gaps))
     return True
+
+
+def apply_mark_records(context: ApplyContext, command: MarkRecords) -> None:
+    """Add to a producer's marks, or reply with them."""
+    storage, producer, added = context.storage, command.producer, command.added
+    if len(producer) != PRODUCER_BYTES:
+        context.reply(command.request, Outcome.INVALID)
+        return
+    row = storage.get(t.PRODUCER_MARKS, b"", producer) or SequenceMarks()
+    if added is None:
+        context.reply(command.request, Outcome.DONE, msgspec.json.encode(row).decode())
+        return
+    marks = list(row.marks)
+    for mark in added.marks:
+        add_mark(marks, mark)
+    durable = max((each for each in (row.durable, added.durable) if each is not None), default=None)
+    storage.put(t.PRODUCER_MARKS, b"", producer, SequenceMarks(tuple(marks), durable))
+    if storage.get(t.DEDUP, b"", producer) is None:
+        storage.put(t.DEDUP, b"", producer, 0)  # The deletion of a namespace finds its producers there.
+    context.reply(command.request, Outcome.DONE)
 
 
 def apply_outbox_shipped(context: ApplyContext, command: c.OutboxShipped) -> None:

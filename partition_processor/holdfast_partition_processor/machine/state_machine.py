@@ -20,7 +20,7 @@ from holdfast_partition_processor.catalog.rule_book import RuleBook
 from holdfast_partition_processor.legacy.columnar_commands import expand
 from holdfast_partition_processor.machine.audit import apply_record_audit
 from holdfast_partition_processor.machine.context import ApplyContext
-from holdfast_partition_processor.machine.delivery import apply_ingest, apply_outbox_shipped
+from holdfast_partition_processor.machine.delivery import apply_ingest, apply_mark_records, apply_outbox_shipped
 from holdfast_partition_processor.machine.deployments import (
     apply_configure,
     apply_put_document,
@@ -103,6 +103,7 @@ from holdfast_partition_processor.machine.stand_ins.delivery import apply_delive
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Action
+from holdfast_partition_processor.model.features.record_marks import MarkRecords
 from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
 from holdfast_partition_processor.model.operations.audit import RecordAudit
 from holdfast_partition_processor.model.operations.erasure import EraseKey, MarkErasure
@@ -176,6 +177,7 @@ _APPLY: dict[type, Callable[[ApplyContext, Any], None]] = {
     c.InvocationResponse: apply_response,
     c.TimerFired: apply_timer_fired,
     c.Ingest: apply_ingest,
+    MarkRecords: apply_mark_records,
     c.OutboxShipped: apply_outbox_shipped,
     c.AttemptFailed: apply_attempt_failed,
     c.NotifySignal: apply_notify,

@@ -24,6 +24,7 @@ KEPT_STATE          sortable invocation id   number u32                      Kep
 FAILURE_RULES       b""                      one fixed name                  FailureRules
 RUN_COUNTS          b""                      18 bits of an invocation id     see `machine.invocation.references`
 PRODUCER_GAPS       b""                      hash of the producer's name     ProducerGaps
+PRODUCER_MARKS      b""                      hash of the producer's name     SequenceMarks, in partition 0
 ATTRIBUTES          attribute                sortable invocation id          empty
 OUTPUT              sortable invocation id   b""                             the result, once the journal is purged
                                              or as in COMPLETED_COMMANDS     see `machine.retention.late_results`
@@ -120,6 +121,7 @@ from holdfast_partition_processor.model.command import (
 from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.features.event import Cursor, KeptEvent, Publication, ReachedRun, Topic
 from holdfast_partition_processor.model.features.left_thread import LeftThread, ThreadWait
+from holdfast_partition_processor.model.features.record_marks import SequenceMarks
 from holdfast_partition_processor.model.features.schedule import Schedule
 from holdfast_partition_processor.model.features.state_list import ListHead, ListItem
 from holdfast_partition_processor.model.features.stream import EmittedItems
@@ -468,6 +470,7 @@ THREAD_WAITS: Table[ThreadWait] = Table("thread_waits", ThreadWait, Division.SUB
 BATCH_ITEMS: Table[BatchItem] = Table("batch_items", BatchItem, Division.GROUP_ID, Erasure.TRANSIENT)
 RUN_COUNTS: Table[bytes] = Table("run_counts", bytes, Division.ALL, Erasure.NO_VALUES)
 PRODUCER_GAPS: Table[ProducerGaps] = Table("producer_gaps", ProducerGaps, Division.ALL, Erasure.NO_VALUES)
+PRODUCER_MARKS: Table[SequenceMarks] = Table("producer_marks", SequenceMarks, Division.CATALOG, Erasure.NO_VALUES)
 KEPT_FAILURES: Table[int] = Table("kept_failures", int, Division.SUB_SORTABLE, Erasure.WITH_INVOCATION)
 KEPT_FAILURE_BYTES: Table[int] = Table("kept_failure_bytes", int, Division.REWRITTEN, Erasure.NO_VALUES)
 KEPT_STATE: Table[KeptRow] = Table("kept_state", KeptRow, Division.GROUP_SORTABLE, Erasure.WITH_INVOCATION)
@@ -486,7 +489,7 @@ ALL_TABLES: tuple[Table[Any], ...] = (
     EVENT_RUNS, EVENT_REPEATS, EARLY_EVENTS, TAKEN_EVENTS,
     GATHERINGS, BATCH_ITEMS, LEFT_MEMBERS, LEFT_THREADS, THREAD_WAITS,
     LISTS, LIST_ITEMS, LIST_READERS, PROMISE_TERMS, SHARED_RESULTS,
-    RUN_COUNTS, PRODUCER_GAPS, NAMESPACES, CLOSED_NAMESPACES,
+    RUN_COUNTS, PRODUCER_GAPS, PRODUCER_MARKS, NAMESPACES, CLOSED_NAMESPACES,
     KEPT_FAILURES, KEPT_FAILURE_BYTES, KEPT_STATE, FAILURE_RULES,
     QUEUES, QUEUE_KEYS, QUEUE_TURNS, QUEUED_CALLS,
 )  # fmt: skip

@@ -9,7 +9,8 @@ from enum import StrEnum
 
 REASON_METADATA = "x-holdfast-reason"
 OFFSET_METADATA = "x-holdfast-offset"
-"""In the error of an Ingest stream, the offset of the record that was refused."""
+"""In the error of an Ingest stream, the offset of the record that was refused. With `Reason.OTHER_RECORD`, the offset
+after which to resume."""
 CAN_MOVE_METADATA = "x-holdfast-can-move"
 """Request metadata that means the same as ``CallIdentity.can_move``, for requests other than calls and sends."""
 HOLD_METADATA = "x-holdfast-hold-seconds"
@@ -27,6 +28,7 @@ class Reason(StrEnum):
     INVALID_INPUT = "invalid-input"  # The call would supersede another, and then fail for its input.
     NEEDS_CODEC = "needs-codec"  # The service has a codec, and the client has none.
     FAILED_KEY = "failed-key"  # A send's key names work that has failed, or was cancelled or killed.
+    OTHER_RECORD = "other-record"  # A producer has sent other content at this offset.
     NOTHING_CHANGED = "nothing-changed"  # An operation that is unavailable has certainly had no effect.
     STOPPING = "stopping"  # The node stops, and another one can serve the request.
     UNKNOWN_METHOD = "unknown-method"  # The node that was asked runs an earlier release.

@@ -94,11 +94,11 @@ class Connection(Protocol):
         self,
         batches: Callable[[], AsyncIterator[pb.IngestBatch]],
         acknowledged: Callable[[int, str], None],
-        dropped: Callable[[int], None] | None = None,
+        dropped: Callable[[pb.IngestAck], None] | None = None,
     ) -> None:
         """Send records until all are durable. After a broken stream, ``batches`` is called again for the unacknowledged
-        ones. ``acknowledged`` gets the offset and the history of each `pb.IngestAck`, and ``dropped`` its
-        ``last_dropped``, if it has one.
+        ones. ``acknowledged`` gets the offset and the history of each `pb.IngestAck`, and ``dropped`` each one
+        that has ``last_dropped``.
         """
         ...
 
@@ -232,7 +232,7 @@ class CodedConnection(Connection):
         self,
         batches: Callable[[], AsyncIterator[pb.IngestBatch]],
         acknowledged: Callable[[int, str], None],
-        dropped: Callable[[int], None] | None = None,
+        dropped: Callable[[pb.IngestAck], None] | None = None,
     ) -> None:
         await self._connection.ingest(batches, acknowledged, dropped)
 

@@ -9,7 +9,7 @@
 Nodes drop duplicates, so resending is always safe.
 
 A *record* is one call of a handler whose result is not awaited. The producer numbers its records with increasing
-*offsets*, by which nodes recognise duplicates.
+*offsets*, by which nodes recognise duplicates. Its *digests* let them refuse other content at an offset that they know.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator
+from hashlib import blake2b
 
 from holdfast._client.connection import Connection
 from holdfast._sdk_logger import SdkLogger
 from holdfast.ingress_errors import CallTimeout, IngressError, Unavailable
 from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.features.refusals import Reason
 
 logger = SdkLogger()
 
@@ -35,6 +37,22 @@ BATCH_BYTES_MAX = 1024 * 1024
 """Maximum size of the records in one message. A larger record is sent alone."""
 RESTORED = 412
 """The code with which a cluster refuses a producer whose records it acknowledged before a restore or a recovery."""
+
+
+def digests_of(record: pb.IngestRecord, content: bytes, previous: pb.RecordDigests) -> pb.RecordDigests:
+    """Return the digests of a record that follows the one with ``previous``. They are stored, so they must not change.
+
+    ``content`` is the body with sorted dicts, and before any codec, whose keys may be rotated. Headers don't count,
+    since they may hold a trace's id.
+    """
+    target = record.target
+    digest = _hash(f"{target.service}/{target.handler}/{len(target.key)}/{target.key}".encode() + content)
+    span, running = _hash(b"%d %d" % (previous.span, record.offset)), _hash(b"%d %d" % (previous.running, digest))
+    return pb.RecordDigests(digest=digest, span=span, running=running)
+
+
+def _hash(data: bytes) -> int:
+    return int.from_bytes(blake2b(data, digest_size=8).digest())
 
 
 class Window:
@@ -121,6 +139,8 @@ class RecordStream:
         self._seconds_max = seconds_max
         self._window = Window()
         self.last_dropped = -1
+        self._last_compared = -1  # See `pb.IngestAck`.
+        self._digests = pb.RecordDigests()  # Those of the last added record.
         self._last = -1  # The offset of the last added record.
         self._send_lock = asyncio.Lock()  # Concurrent senders proceed in order of arrival.
         self._wake = asyncio.Event()  # Set when there are records to send, or the producer is finishing.
@@ -140,8 +160,9 @@ class RecordStream:
         self._task = asyncio.get_running_loop().create_task(self._send(), name="holdfast producer")
         self._task.add_done_callback(lambda _: self._changed.set())
 
-    async def add(self, record: pb.IngestRecord) -> None:
-        """Add a record, waiting while the window is full. Raises IngressError, CallTimeout, ValueError."""
+    async def add(self, record: pb.IngestRecord, content: bytes) -> None:
+        """Add a record, waiting while the window is full. ``content`` is for `digests_of`. Raises IngressError,
+        CallTimeout, ValueError."""
         async with self._send_lock:
             if self._window.has_batch:
                 await asyncio.sleep(0)  # A sender that never waits would starve the event loop.
@@ -150,8 +171,10 @@ class RecordStream:
             self._check_open()
             if record.offset <= self._last:
                 raise ValueError(f"offset {record.offset} comes after {self._last}; offsets must increase")
+            digests = digests_of(record, content, self._digests)
+            record.digests.CopyFrom(digests)
             self._window.add(self._connection.prepared(record))
-            self._last = record.offset
+            self._last, self._digests = record.offset, digests
             self._wake.set()
 
     async def finish(self) -> None:
@@ -176,6 +199,13 @@ class RecordStream:
         await asyncio.wait([self._task])
         if not self._task.cancelled():
             self._task.exception()  # Mark it as retrieved: a sender has seen it, or another error ended the block.
+        if self.last_dropped > self._last_compared:
+            logger.warning(
+                "the cluster dropped records of producer %r, such as offset %d, as repeats, and could not compare "
+                "their content. That is right if you are resending a sequence; a new one needs a new name",
+                self._producer,
+                self.last_dropped,
+            )
 
     # ------------------------------------------------------------ internals
 
@@ -183,6 +213,8 @@ class RecordStream:
         try:
             await self._connection.ingest(self._batches, self._acknowledged, self._dropped)
         except IngressError as error:
+            if error.reason == Reason.OTHER_RECORD:
+                error.resume_after, error.offset = error.offset, None
             if error.code != RESTORED:
                 raise
             advice = "send all records again with a new client.ingest(...), which drops those that the cluster has"
@@ -237,15 +269,8 @@ class RecordStream:
         self._window.acknowledged(offset, history)
         self._changed.set()
 
-    def _dropped(self, offset: int) -> None:
-        """Warn once. It can't be an error: a program that starts over looks the same, and its bodies may differ too."""
-        if self._window.is_resent(offset):
-            return
-        if self.last_dropped < 0:
-            logger.warning(
-                "the cluster dropped records of producer %r, such as offset %d, because that name has reached their "
-                "offsets before. That is right if you are resending a sequence; a new one needs a new name",
-                self._producer,
-                offset,
-            )
-        self.last_dropped = max(self.last_dropped, offset)
+    def _dropped(self, ack: pb.IngestAck) -> None:
+        if not self._window.is_resent(ack.last_dropped):
+            self.last_dropped = max(self.last_dropped, ack.last_dropped)
+        if ack.HasField("last_compared"):
+            self._last_compared = max(self._last_compared, ack.last_compared)

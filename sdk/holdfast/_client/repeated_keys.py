@@ -14,13 +14,18 @@ from holdfast_proto.values.bodies import digest_of
 from holdfast_proto.values.notes import NOTE_ENDINGS
 
 
+def with_sorted_dicts(body: bytes, serialize: Callable[[], bytes]) -> bytes:
+    """Return the body that ``serialize`` has returned, as it is with its dicts sorted."""
+    if b"{" not in body and not body.endswith(NOTE_ENDINGS):
+        return body
+    with sorting_dicts():
+        return serialize()
+
+
 def sorted_digest(connection: Connection, body: bytes, serialize: Callable[[], bytes]) -> bytes:
     """Return the ``sorted_digest`` of a request, which is empty if sorting changes nothing. ``serialize`` has returned
     ``body``."""
-    if b"{" not in body and not body.endswith(NOTE_ENDINGS):
-        return b""
-    with sorting_dicts():
-        sorted_body = serialize()
+    sorted_body = with_sorted_dicts(body, serialize)
     if sorted_body == body:
         return b""
     return digest_of(connection.encoded(sorted_body) if isinstance(connection, CodedConnection) else sorted_body)

@@ -456,14 +456,14 @@ class EngineConnection(Connection):
         self,
         batches: Callable[[], AsyncIterator[pb.IngestBatch]],
         acknowledged: Callable[[int, str], None],
-        dropped: Callable[[int], None] | None = None,
+        dropped: Callable[[pb.IngestAck], None] | None = None,
     ) -> None:
         async for batch in batches():
             for record in batch.records:
                 ack = await self._driver.ask("Ingest", pb.IngestBatch(producer=batch.producer, records=[record]))
                 acknowledged(record.offset, "")
                 if dropped is not None and ack.HasField("last_dropped"):
-                    dropped(ack.last_dropped)
+                    dropped(ack)
 
     async def close(self) -> None:
         await self._driver.app.steps.resources.close()

@@ -35,6 +35,7 @@ from holdfast_partition_processor.model.action import (
     StallChanged,
 )
 from holdfast_partition_processor.model.features.event import Audience
+from holdfast_partition_processor.model.features.record_marks import Mark, MarkRecords, SequenceMarks
 from holdfast_partition_processor.model.ids import (
     event_id,
     gathering_id,
@@ -511,6 +512,15 @@ def _use(world: World, words: list[str]) -> c.SetVersionUse:
     return c.SetVersionUse(((name, use),), int(options.get("request", 0)), name if "newest" in options else "")
 
 
+def _mark_records(world: World, words: list[str]) -> MarkRecords:
+    """``mark-records producer offset...``; without offsets or ``durable``, the marks are read."""
+    (producer, *offsets), options = options_of(words)
+    marks = tuple(Mark(int(offset), 1, 2, 3) for offset in offsets)
+    durable = int(options["durable"]) if "durable" in options else None
+    added = SequenceMarks(marks, durable) if marks or durable is not None else None
+    return MarkRecords(producer.encode(), "", added, int(options.get("request", 0)))
+
+
 def _put_document(world: World, words: list[str]) -> c.PutDocument:
     """``put-document name content``; without content, the document is deleted."""
     (name, *content), options = options_of(words)
@@ -649,6 +659,7 @@ _VERBS: dict[str, Callable[[World, list[str]], c.Command]] = {
     "run-job-item": _run_job_item,
     "erase-key": lambda _, words: c.EraseKey(words[0], words[1], 1),
     "failure-rules": lambda _, words: SetFailureRules(FailureRules(FailureBounds(int(words[0])))),
+    "mark-records": _mark_records,
     "drop-failures": lambda _, words: DropFailures(int(words[0])),
     "mark-erasure": lambda _, words: c.MarkErasure(1),
     "delete-job": lambda _, words: c.DeleteJob(words[0], 1),

@@ -11,6 +11,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome, Reply
 from holdfast_partition_processor.model.features.event import Audience
+from holdfast_partition_processor.model.features.record_marks import Mark, MarkRecords, SequenceMarks
 from holdfast_partition_processor.model.ids import limit_id, topic_id
 from holdfast_partition_processor.model.limits.flow import Flow, Limit, LimitRule, LimitRules, Use
 from holdfast_partition_processor.model.limits.gathering import GatherRule, Member, Stamp, Verdict
@@ -279,6 +280,13 @@ commands = st.one_of(
     st.builds(c.Purge, ids, small),
     st.builds(c.EditState, texts, texts, st.lists(st.tuples(bodies, bodies)).map(tuple), st.just(()), st.booleans()),
     st.builds(c.Ingest, numbers | st.binary(min_size=15, max_size=16), numbers, message_commands),
+    st.builds(
+        MarkRecords,
+        st.binary(min_size=15, max_size=16),
+        texts,
+        st.none() | st.builds(SequenceMarks, st.tuples(st.builds(Mark, numbers, small, small, small)), numbers),
+        small,
+    ),
     st.builds(c.OutboxShipped, numbers, numbers),
     st.builds(c.RegisterDeployment, deployments, small),
     st.builds(c.SetVersionUse, st.tuples(st.tuples(texts, st.builds(c.VersionUse, small))), small, texts),

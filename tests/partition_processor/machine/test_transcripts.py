@@ -42,6 +42,7 @@ def test_every_command_occurs_in_a_transcript() -> None:
         c.InvocationResponse: "response ",
         c.Attach: "attach ",
         c.Ingest: "ingest ",
+        c.MarkRecords: "mark-records ",
         c.OutboxShipped: "shipped ",
         c.RegisterDeployment: "register ",
         c.SetVersionUse: "use ",

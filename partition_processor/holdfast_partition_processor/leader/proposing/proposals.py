@@ -43,6 +43,7 @@ from holdfast_partition_processor.model.command import (
     FindQueuedCall,
     Ingest,
     LeaveLimit,
+    MarkRecords,
     OutboxShipped,
     ReleasePermits,
     RenewGrants,
@@ -62,7 +63,7 @@ IN_PROGRESS_COMMANDS = frozenset(
     {
         Effects, AttemptFailed, TimerFired, ScheduleFired, OutboxShipped,
         ChangeLimit, LeaveLimit, TakeLimit, UpdateLimitRules, WithdrawAttempt, FindQueuedCall, ReleasePermits,
-        SpillAttempt, RecallInvocation, RenewGrants, ThreadEnded,
+        SpillAttempt, RecallInvocation, RenewGrants, ThreadEnded, MarkRecords,
     }
 )  # fmt: skip
 """The commands that advance accepted work. Refusing them would keep space from being freed. Timers and outbox receipts

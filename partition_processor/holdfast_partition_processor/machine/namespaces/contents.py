@@ -171,6 +171,7 @@ def _delete_limit(context: ApplyContext, limit: bytes, row: LimitState) -> None:
 def _delete_producer(context: ApplyContext, producer: bytes, row: int) -> None:
     context.storage.delete(t.DEDUP, b"", producer)
     context.storage.delete(t.PRODUCER_GAPS, b"", producer)
+    context.storage.delete(t.PRODUCER_MARKS, b"", producer)
 
 
 _OF_INVOCATIONS = (
@@ -230,7 +231,7 @@ _RULES = {
         t.DEDUP,
         lambda storage, namespace, key, row: key.endswith(producer_suffix(namespace)),
         _delete_producer,
-        (t.PRODUCER_GAPS,),
+        (t.PRODUCER_GAPS, t.PRODUCER_MARKS),
     ),
     Content.DOCUMENTS: _Rule(
         t.DOCUMENTS, lambda storage, namespace, key, row: namespace_of_document(key.decode()) == namespace

@@ -23,6 +23,7 @@ from holdfast_partition_processor.machine.namespaces import contents
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
+from holdfast_partition_processor.model.features.record_marks import MarkRecords
 from holdfast_partition_processor.model.operations.job import JOB_ID_BYTES_MAX, JobPart, JobProgress, PartStage
 from holdfast_partition_processor.model.operations.namespace import (
     NO_RECORD,
@@ -137,7 +138,7 @@ def _namespace_added_to(context: ApplyContext, command: c.Command) -> str:
             return contents.namespace_of_document(name)
         case c.RegisterDeployment(deployment=deployment):
             return deployment.namespace
-        case PutNamespace(name=name):
+        case PutNamespace(name=name) | MarkRecords(namespace=name):
             return name
         # A result is dropped too, or a handler would take the deletion of its callee for a failure, and undo work.
         case (

@@ -18,6 +18,7 @@ from typing import get_args
 
 from holdfast_log.types import LogError
 from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.features.record_marks import MarkRecords
 from holdfast_partition_processor.model.features.stand_in import StandIn
 from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
 from holdfast_partition_processor.model.operations.audit import RecordAudit
@@ -67,7 +68,7 @@ _COMMANDS_BY_FORMAT: dict[int, tuple[type, ...]] = {
     5: (SetFailureRules, DropFailures),
     6: (SpillAttempt, RecallInvocation),
     7: (c.RenewGrants, c.ReturnGrant, c.GrantRenewed),
-    8: (c.DeliverCall, c.ThreadEnded),
+    8: (MarkRecords, c.DeliverCall, c.ThreadEnded),
 }  # fmt: skip
 COMMAND_FORMATS: dict[type, int] = {kind: number for number, kinds in _COMMANDS_BY_FORMAT.items() for kind in kinds}
 """The format that introduced each command."""
@@ -223,6 +224,8 @@ OVERSIZED_RESULTS_FORMAT = 8
 """From this format on, a notification that no frame can hold is stored as a failure with code 413."""
 ALL_GAPS_FORMAT = 8
 """From this format on, a producer's gaps are kept through any number of restores; see `machine.delivery`."""
+RECORD_MARKS_FORMAT = 8
+"""Introduced the digests of producers' records; see `model.features.record_marks`."""
 SHARED_RESULTS_FORMAT = 8
 """From this format on, a result reaches many waiting handlers in pages; see `machine.shared_results`."""
 WHOLE_READINGS_FORMAT = 8
@@ -269,6 +272,7 @@ WAITING_CHANGES = (
     "Names of limits that are equal in their first 256 characters name different limits.",
     "An invocation may hold or await more than 1,000 permits, and more than 100,000 may wait for one limit.",
     "A producer can send the records that a restore has lost even after 32 further restores.",
+    "`ingest` raises if a repeated offset has other content.",
     "An invalid command, such as a signal to a malformed id, fails alone and repeats no step.",
     "A text file for an agent gets plain line ends, and UTF-16 must be declared.",
     "An inner saga is undone with its outer one by default.",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from datetime import date
 from decimal import Decimal
 from types import UnionType
@@ -17,13 +17,15 @@ from typing import Any, NamedTuple, Union, cast, get_args, get_origin, get_type_
 import msgspec
 
 from holdfast._values.changes import PYDANTIC_VALIDATORS, cached_by_class, field_names, member_hints
-from holdfast._values.fields import json_members
+from holdfast._values.fields import is_written_as, json_members
+from holdfast._values.type_names import title_of, without_arguments
+from holdfast_proto.values.schemas import KEY_KIND, SET_KIND
 
 _NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,9})?|-?(Infinity|s?NaN|inf|nan)")
 """The texts that a number's own type writes."""
 _ZONED_TIME = re.compile(r"\d\d:\d\d.*[Zz+-]")
 _SETS = (set, frozenset)
-_CONVERTED = frozenset((int, float, Decimal, date, *_SETS))
+_CONVERTED = frozenset((int, float, bool, Decimal, date, *_SETS))
 _OWN_CODE = object()
 
 
@@ -33,22 +35,37 @@ class _Place(NamedTuple):
     """The classes whose conversions are judged here."""
     is_validated: bool = False
     """Whether a sender of the same type would have converted its value. A dataclass's float may hold an integer."""
+    fields: frozenset[tuple[str, str]] = frozenset()
+    """The title and JSON name of the field, and without a title the keys that lead from there to this place."""
 
 
 def lossy_conversion(content: bytes, value: Any, serdes: Iterable[Any], *, judges_sets: bool) -> str | None:
     """Describe a part of the JSON ``content`` that ``serdes`` have converted with a loss. The text quotes no value."""
+    return next((text for kind, _, text in _losses(content, value, serdes) if judges_sets or kind not in _SETS), None)
+
+
+def lossy_field(content: bytes, value: Any, serde: Any, fields: Collection[tuple[str, str]]) -> str | None:
+    """Like `lossy_conversion`, but judge only these fields, each given by its class's title and its name in JSON."""
+    if is_written_as(value, content):
+        return None  # This is usual, and takes a fraction of the time of a walk.
+    # A TypedDict is read as a plain dict, which does not tell its type.
+    judged = {(title, name) for kind, name in fields for title in (without_arguments(kind), "")}
+    return next((text for _, place, text in _losses(content, value, [serde]) if judged & place.fields), None)
+
+
+def _losses(content: bytes, value: Any, serdes: Iterable[Any]) -> Iterator[tuple[type, _Place, str]]:
+    """Yield the class, the place and the description of each conversion that has lost something."""
     classes = _classes_of(getattr(each, "type_hint", _OWN_CODE) for each in serdes)
     try:
         stack = [] if classes is None else [(msgspec.json.decode(content), value, _Place("a value", classes))]
     except (msgspec.DecodeError, RecursionError):
-        return None  # Its serde has another format.
+        return  # Its serde has another format.
     while stack:
         sent, read, place = stack.pop()
         kind = read.__class__
-        if kind in place.classes and (judges_sets or kind not in _SETS) and (loss := _loss(sent, kind, place)):
-            return f"this version would read {place.name} as {kind.__name__}, and lose {loss}"
+        if kind in place.classes and (loss := _loss(sent, kind, place)):
+            yield kind, place, f"this version would read {place.name} as {kind.__name__}, and lose {loss}"
         stack += _parts(sent, read, place)
-    return None
 
 
 def _loss(sent: Any, kind: type, place: _Place) -> str | None:
@@ -58,6 +75,8 @@ def _loss(sent: Any, kind: type, place: _Place) -> str | None:
         return "repeated items" if has_repeats else None
     if kind is date:
         return "its time zone" if sent.__class__ is str and _ZONED_TIME.search(sent) else None
+    if kind is bool:
+        return "its text" if sent.__class__ is str and sent not in ("true", "false") else None
     if sent.__class__ is str and not _NUMBER.fullmatch(sent):
         return "characters of its text"
     if kind is float and (sent.__class__ is str or (sent.__class__ is int and place.is_validated)):
@@ -81,8 +100,10 @@ def _parts(sent: Any, read: Any, place: _Place) -> Iterator[tuple[Any, Any, _Pla
         is_mapping = isinstance(read, Mapping)
         places = {} if is_mapping else _places_in(cast("Any", read).__class__)
         for name, member in json_members(read):
-            if name in sent and (inner := place if is_mapping else places.get(name)):
-                yield sent[name], member, inner
+            if name in sent and is_mapping:
+                yield sent[name], member, place._replace(fields=place.fields | {("", name)})
+            elif name in sent and name in places:
+                yield sent[name], member, places[name]
 
 
 @cached_by_class
@@ -98,8 +119,21 @@ def _places_in(kind: Any) -> dict[str, _Place]:
     places: dict[str, _Place] = {}
     for name, (json_name, hints) in _fields_of(kind).items():
         if name not in coded and (classes := _classes_of(hints)) is not None:
-            places[json_name] = _Place(f"the field `{name}`", classes, is_validated=decorators is not None)
+            field = frozenset([(title_of(kind), json_name)])
+            places[json_name] = _Place(f"the field `{name}`", classes, decorators is not None, field)
     return places
+
+
+def kinds_beyond_schema(kind: Any) -> dict[str, str]:
+    """Return those `Records.kinds` of a class's fields that its JSON schema may not show."""
+    kinds: dict[str, str] = {}
+    for json_name, hints in _fields_of(kind).values():
+        parts = [(get_origin(part), get_args(part)) for hint in hints for part in _outside_records(hint, [])]
+        has_set = any(origin in _SETS for origin, _ in parts)
+        has_keys = any(origin in (dict, Mapping) and keys and keys[0] in tuple(_CONVERTED) for origin, keys in parts)
+        if has_set or has_keys:
+            kinds[f"{title_of(kind)}.{json_name}"] = SET_KIND * has_set + KEY_KIND * has_keys
+    return kinds
 
 
 def _fields_of(kind: Any) -> dict[str, tuple[str, list[Any]]]:
@@ -124,7 +158,7 @@ def _classes_of(hints: Iterable[Any]) -> Set[type] | None:
         return None
     members = {get_origin(each) or each for part in parts if _is_union(part) for each in get_args(part)}
     # A union with a member that takes the JSON as it is converts nothing, although a validator may do so later.
-    kept = {int, float, Decimal, date} if str in members else {float} if int in members else set[type]()
+    kept = {int, float, bool, Decimal, date} if str in members else {float} if int in members else set[type]()
     named = {kind for part in parts if isinstance(kind := get_origin(part) or part, type)}
     return (named & _CONVERTED) - kept - set(_SETS if list in members else ())
 

@@ -14,6 +14,7 @@ from holdfast._values.type_names import is_full_name
 from holdfast.serde import serde_for
 from holdfast_partition_processor.catalog.newer_fields import _added, _Types, declared_types
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.values.schemas import RETYPED
 
 IMPORTS = """
 import sys, msgspec, pydantic
@@ -59,7 +60,8 @@ def release(monkeypatch):
 
 def lacked(new, old):
     """Return the fields of which a node tells the old version."""
-    found = _added(*(_Types({("", "", False): declared_types(each)}, {}, None) for each in (old, new)))
+    records = ({name: own for name, own in json.loads(each).items() if name != RETYPED} for each in (old, new))
+    found = _added(*(_Types({("", "", False): declared_types(json.dumps(each))}, {}, None) for each in records))
     return [ep.NewerField(type=kind, name=name, default=default) for kind, name, default in found]
 
 
@@ -110,10 +112,10 @@ def test_an_sdk_that_declares_only_titles_is_compared_by_those(release):
         assert [(each.type, each.name) for each in lacked(*pair)] == [("State", "colour")]
 
 
-def test_full_names_are_left_out_first_and_those_of_namesakes_last(release, monkeypatch, caplog):
+def test_kinds_are_left_out_first_and_of_the_full_names_those_of_namesakes_last(release, monkeypatch, caplog):
     text = release(use=USES["nested"])
-    titles = only_titles(text).keys()
-    for kept in ({"State@store.cart", "State@store.wallet"}, set()):
+    titles = only_titles(text).keys() - {RETYPED}
+    for kept in (json.loads(text).keys() - {RETYPED}, {"State@store.cart", "State@store.wallet"}, set()):
         assert not caplog.records
         monkeypatch.setattr(declaring, "TYPES_CHARACTERS_MAX", len(text) - 1)
         text = release(use=USES["nested"])

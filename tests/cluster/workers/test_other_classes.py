@@ -1,10 +1,14 @@
-"""State waits if a version would read it as another class, or its text as bytes. No signature names these classes."""
+"""State waits if a version would read it as another class, its text as bytes, or a field with a loss.
+
+No signature names these classes.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import field, make_dataclass
 
 import pytest
+from pydantic import create_model
 
 from benchmarks.harness.processes import free_ports
 from holdfast import Client, Endpoint, ObjectContext, VirtualObject
@@ -16,6 +20,7 @@ pytestmark = pytest.mark.discards_work
 Card, Voucher = make_dataclass("Card", [("number", str)]), make_dataclass("Voucher", [("cents", int)])
 Credit = make_dataclass("Credit", [("cents", int), ("reason", str)])
 Text, Binary = (make_dataclass("Scan", [("data", each)]) for each in (str, bytes))
+ByText, ByNumber = (create_model("Stock", counts=(dict[each, int], ...)) for each in (str, int))
 
 
 def box(name, kind, write):
@@ -38,6 +43,7 @@ def box(name, kind, write):
     [
         ("union", Card | Voucher, Voucher(1), Card | Voucher | Credit, Credit(5, "late"), "the class Credit"),
         ("scan", Binary, Binary(b"tea"), Text, Text("YWJj"), "`data` of Scan as text"),
+        ("stock", ByNumber, ByNumber(counts={1: 1}), ByText, ByText(counts={"012": 1}), "`counts` as int"),
     ],
 )
 async def test_state_of_a_release_waits_after_its_rollback(node, name, old, old_value, new, new_value, reason):  # noqa: F811

@@ -49,6 +49,8 @@ CHANGES = {
     "long integer": (model(int), 2**53 + 1, model(float), WAITS),
     "zoned midnight": (model(datetime), datetime(2027, 1, 3, tzinfo=ZoneInfo("Europe/Berlin")), model(date), WAITS),
     "repeated items": (record(list[str]), ["a", "a"], record(set[str]), WAITS),
+    "text to bool": (model(str), "NO", model(bool), WAITS),
+    "spelled bool": (model(str), "false", model(bool), False),
     "plain number": (model(str), "12", model(int), 12),
     "short Decimal": (model(Decimal), Decimal("1.10"), model(float), 1.1),
     "exact integer": (model(int), 2**60, model(float), 2.0**60),

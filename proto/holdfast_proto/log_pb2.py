@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import any_pb2 as google_dot_protobuf_dot_any__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18holdfast_proto/log.proto\x12\x0fholdfast.log.v1\x1a\x19google/protobuf/any.proto\"k\n\rAppendRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x13\n\x0bproducer_id\x18\x02 \x01(\t\x12\x16\n\x0e\x66irst_sequence\x18\x03 \x01(\x04\x12\x0f\n\x07records\x18\x04 \x03(\x0c\x12\x0f\n\x07history\x18\x05 \x01(\t\"N\n\x0e\x41ppendResponse\x12+\n\x08\x61ppended\x18\x01 \x03(\x0b\x32\x19.holdfast.log.v1.Appended\x12\x0f\n\x07history\x18\x02 \x01(\t\"]\n\x08\x41ppended\x12\x16\n\x0e\x66irst_sequence\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\x19\n\x0c\x66irst_offset\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_first_offset\"W\n\x0bReadRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x13\n\x0b\x66rom_offset\x18\x02 \x01(\x04\x12\x13\n\x0bmax_records\x18\x03 \x01(\r\x12\x11\n\tmax_bytes\x18\x04 \x01(\r\"y\n\x0bTailRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x18\n\x0b\x66rom_offset\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tmax_bytes\x18\x03 \x01(\r\x12\x14\n\x07history\x18\x04 \x01(\tH\x01\x88\x01\x01\x42\x0e\n\x0c_from_offsetB\n\n\x08_history\"[\n\x0cReadResponse\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\x12\x0f\n\x07records\x18\x02 \x03(\x0c\x12\x13\n\x0btail_offset\x18\x03 \x01(\x04\x12\x0f\n\x07history\x18\x04 \x01(\t\"B\n\x0f\x46indTailRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\r\n\x05local\x18\x02 \x01(\x08\x12\x13\n\x0bproducer_id\x18\x03 \x01(\t\"{\n\x10\x46indTailResponse\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\x12\x13\n\x0btail_offset\x18\x02 \x01(\x04\x12\x1a\n\rnext_sequence\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x0e\n\x06leader\x18\x04 \x01(\tB\x10\n\x0e_next_sequence\"1\n\x0bTrimRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x15\n\rbefore_offset\x18\x02 \x01(\x04\"$\n\x0cTrimResponse\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\"\x97\t\n\x08LogError\x12;\n\x0bunknown_log\x18\x01 \x01(\x0b\x32$.holdfast.log.v1.LogError.UnknownLogH\x00\x12\x39\n\nnot_leader\x18\x02 \x01(\x0b\x32#.holdfast.log.v1.LogError.NotLeaderH\x00\x12<\n\x0bunavailable\x18\x03 \x01(\x0b\x32%.holdfast.log.v1.LogError.UnavailableH\x00\x12:\n\noverloaded\x18\x04 \x01(\x0b\x32$.holdfast.log.v1.LogError.OverloadedH\x00\x12\x35\n\x08log_full\x18\x05 \x01(\x0b\x32!.holdfast.log.v1.LogError.LogFullH\x00\x12\x37\n\ttoo_large\x18\x06 \x01(\x0b\x32\".holdfast.log.v1.LogError.TooLargeH\x00\x12\x34\n\x07trimmed\x18\x07 \x01(\x0b\x32!.holdfast.log.v1.LogError.TrimmedH\x00\x12;\n\x0b\x62\x65yond_tail\x18\x08 \x01(\x0b\x32$.holdfast.log.v1.LogError.BeyondTailH\x00\x12=\n\x0csequence_gap\x18\t \x01(\x0b\x32%.holdfast.log.v1.LogError.SequenceGapH\x00\x12\x45\n\x10unknown_producer\x18\n \x01(\x0b\x32).holdfast.log.v1.LogError.UnknownProducerH\x00\x12\x34\n\x07invalid\x18\x0b \x01(\x0b\x32!.holdfast.log.v1.LogError.InvalidH\x00\x12\x41\n\x0eproducer_taken\x18\x0c \x01(\x0b\x32\'.holdfast.log.v1.LogError.ProducerTakenH\x00\x12\x36\n\x08restored\x18\r \x01(\x0b\x32\".holdfast.log.v1.LogError.RestoredH\x00\x12\x1b\n\x0e\x66irst_sequence\x18\x0f \x01(\x04H\x01\x88\x01\x01\x1a\x1a\n\nUnknownLog\x12\x0c\n\x04logs\x18\x01 \x01(\r\x1a,\n\tNotLeader\x12\x0e\n\x06leader\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x1a\r\n\x0bUnavailable\x1a\x0c\n\nOverloaded\x1a\t\n\x07LogFull\x1a\x35\n\x08TooLarge\x12\x0c\n\x04what\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\r\n\x05limit\x18\x03 \x01(\x04\x1a\x1f\n\x07Trimmed\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\x1a!\n\nBeyondTail\x12\x13\n\x0btail_offset\x18\x01 \x01(\x04\x1a\x1f\n\x0bSequenceGap\x12\x10\n\x08\x65xpected\x18\x01 \x01(\x04\x1a\x11\n\x0fUnknownProducer\x1a\t\n\x07Invalid\x1a\x0f\n\rProducerTaken\x1a\n\n\x08RestoredB\x06\n\x04kindB\x11\n\x0f_first_sequence\"U\n\rStatusDetails\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12\x0f\n\x07message\x18\x02 \x01(\t\x12%\n\x07\x64\x65tails\x18\x03 \x03(\x0b\x32\x14.google.protobuf.Any2\xc7\x03\n\x03Log\x12I\n\x06\x41ppend\x12\x1e.holdfast.log.v1.AppendRequest\x1a\x1f.holdfast.log.v1.AppendResponse\x12S\n\x0c\x41ppendStream\x12\x1e.holdfast.log.v1.AppendRequest\x1a\x1f.holdfast.log.v1.AppendResponse(\x01\x30\x01\x12\x43\n\x04Read\x12\x1c.holdfast.log.v1.ReadRequest\x1a\x1d.holdfast.log.v1.ReadResponse\x12\x45\n\x04Tail\x12\x1c.holdfast.log.v1.TailRequest\x1a\x1d.holdfast.log.v1.ReadResponse0\x01\x12O\n\x08\x46indTail\x12 .holdfast.log.v1.FindTailRequest\x1a!.holdfast.log.v1.FindTailResponse\x12\x43\n\x04Trim\x12\x1c.holdfast.log.v1.TrimRequest\x1a\x1d.holdfast.log.v1.TrimResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18holdfast_proto/log.proto\x12\x0fholdfast.log.v1\x1a\x19google/protobuf/any.proto\"k\n\rAppendRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x13\n\x0bproducer_id\x18\x02 \x01(\t\x12\x16\n\x0e\x66irst_sequence\x18\x03 \x01(\x04\x12\x0f\n\x07records\x18\x04 \x03(\x0c\x12\x0f\n\x07history\x18\x05 \x01(\t\"N\n\x0e\x41ppendResponse\x12+\n\x08\x61ppended\x18\x01 \x03(\x0b\x32\x19.holdfast.log.v1.Appended\x12\x0f\n\x07history\x18\x02 \x01(\t\"]\n\x08\x41ppended\x12\x16\n\x0e\x66irst_sequence\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\x12\x19\n\x0c\x66irst_offset\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\x0f\n\r_first_offset\"W\n\x0bReadRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x13\n\x0b\x66rom_offset\x18\x02 \x01(\x04\x12\x13\n\x0bmax_records\x18\x03 \x01(\r\x12\x11\n\tmax_bytes\x18\x04 \x01(\r\"y\n\x0bTailRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x18\n\x0b\x66rom_offset\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x11\n\tmax_bytes\x18\x03 \x01(\r\x12\x14\n\x07history\x18\x04 \x01(\tH\x01\x88\x01\x01\x42\x0e\n\x0c_from_offsetB\n\n\x08_history\"[\n\x0cReadResponse\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\x12\x0f\n\x07records\x18\x02 \x03(\x0c\x12\x13\n\x0btail_offset\x18\x03 \x01(\x04\x12\x0f\n\x07history\x18\x04 \x01(\t\"B\n\x0f\x46indTailRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\r\n\x05local\x18\x02 \x01(\x08\x12\x13\n\x0bproducer_id\x18\x03 \x01(\t\"{\n\x10\x46indTailResponse\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\x12\x13\n\x0btail_offset\x18\x02 \x01(\x04\x12\x1a\n\rnext_sequence\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x0e\n\x06leader\x18\x04 \x01(\tB\x10\n\x0e_next_sequence\"1\n\x0bTrimRequest\x12\x0b\n\x03log\x18\x01 \x01(\r\x12\x15\n\rbefore_offset\x18\x02 \x01(\x04\"$\n\x0cTrimResponse\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\"\xf7\t\n\x08LogError\x12;\n\x0bunknown_log\x18\x01 \x01(\x0b\x32$.holdfast.log.v1.LogError.UnknownLogH\x00\x12\x39\n\nnot_leader\x18\x02 \x01(\x0b\x32#.holdfast.log.v1.LogError.NotLeaderH\x00\x12<\n\x0bunavailable\x18\x03 \x01(\x0b\x32%.holdfast.log.v1.LogError.UnavailableH\x00\x12:\n\noverloaded\x18\x04 \x01(\x0b\x32$.holdfast.log.v1.LogError.OverloadedH\x00\x12\x35\n\x08log_full\x18\x05 \x01(\x0b\x32!.holdfast.log.v1.LogError.LogFullH\x00\x12\x37\n\ttoo_large\x18\x06 \x01(\x0b\x32\".holdfast.log.v1.LogError.TooLargeH\x00\x12\x34\n\x07trimmed\x18\x07 \x01(\x0b\x32!.holdfast.log.v1.LogError.TrimmedH\x00\x12;\n\x0b\x62\x65yond_tail\x18\x08 \x01(\x0b\x32$.holdfast.log.v1.LogError.BeyondTailH\x00\x12=\n\x0csequence_gap\x18\t \x01(\x0b\x32%.holdfast.log.v1.LogError.SequenceGapH\x00\x12\x45\n\x10unknown_producer\x18\n \x01(\x0b\x32).holdfast.log.v1.LogError.UnknownProducerH\x00\x12\x34\n\x07invalid\x18\x0b \x01(\x0b\x32!.holdfast.log.v1.LogError.InvalidH\x00\x12\x41\n\x0eproducer_taken\x18\x0c \x01(\x0b\x32\'.holdfast.log.v1.LogError.ProducerTakenH\x00\x12\x36\n\x08restored\x18\r \x01(\x0b\x32\".holdfast.log.v1.LogError.RestoredH\x00\x12=\n\x0cother_record\x18\x0e \x01(\x0b\x32%.holdfast.log.v1.LogError.OtherRecordH\x00\x12\x1b\n\x0e\x66irst_sequence\x18\x0f \x01(\x04H\x01\x88\x01\x01\x1a\x1a\n\nUnknownLog\x12\x0c\n\x04logs\x18\x01 \x01(\r\x1a,\n\tNotLeader\x12\x0e\n\x06leader\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x1a\r\n\x0bUnavailable\x1a\x0c\n\nOverloaded\x1a\t\n\x07LogFull\x1a\x35\n\x08TooLarge\x12\x0c\n\x04what\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12\r\n\x05limit\x18\x03 \x01(\x04\x1a\x1f\n\x07Trimmed\x12\x14\n\x0c\x66irst_offset\x18\x01 \x01(\x04\x1a!\n\nBeyondTail\x12\x13\n\x0btail_offset\x18\x01 \x01(\x04\x1a\x1f\n\x0bSequenceGap\x12\x10\n\x08\x65xpected\x18\x01 \x01(\x04\x1a\x1f\n\x0bOtherRecord\x12\x10\n\x08\x65xpected\x18\x01 \x01(\x04\x1a\x11\n\x0fUnknownProducer\x1a\t\n\x07Invalid\x1a\x0f\n\rProducerTaken\x1a\n\n\x08RestoredB\x06\n\x04kindB\x11\n\x0f_first_sequence\"U\n\rStatusDetails\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12\x0f\n\x07message\x18\x02 \x01(\t\x12%\n\x07\x64\x65tails\x18\x03 \x03(\x0b\x32\x14.google.protobuf.Any2\xc7\x03\n\x03Log\x12I\n\x06\x41ppend\x12\x1e.holdfast.log.v1.AppendRequest\x1a\x1f.holdfast.log.v1.AppendResponse\x12S\n\x0c\x41ppendStream\x12\x1e.holdfast.log.v1.AppendRequest\x1a\x1f.holdfast.log.v1.AppendResponse(\x01\x30\x01\x12\x43\n\x04Read\x12\x1c.holdfast.log.v1.ReadRequest\x1a\x1d.holdfast.log.v1.ReadResponse\x12\x45\n\x04Tail\x12\x1c.holdfast.log.v1.TailRequest\x1a\x1d.holdfast.log.v1.ReadResponse0\x01\x12O\n\x08\x46indTail\x12 .holdfast.log.v1.FindTailRequest\x1a!.holdfast.log.v1.FindTailResponse\x12\x43\n\x04Trim\x12\x1c.holdfast.log.v1.TrimRequest\x1a\x1d.holdfast.log.v1.TrimResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -53,35 +53,37 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TRIMRESPONSE']._serialized_start=905
   _globals['_TRIMRESPONSE']._serialized_end=941
   _globals['_LOGERROR']._serialized_start=944
-  _globals['_LOGERROR']._serialized_end=2119
-  _globals['_LOGERROR_UNKNOWNLOG']._serialized_start=1765
-  _globals['_LOGERROR_UNKNOWNLOG']._serialized_end=1791
-  _globals['_LOGERROR_NOTLEADER']._serialized_start=1793
-  _globals['_LOGERROR_NOTLEADER']._serialized_end=1837
-  _globals['_LOGERROR_UNAVAILABLE']._serialized_start=1839
-  _globals['_LOGERROR_UNAVAILABLE']._serialized_end=1852
-  _globals['_LOGERROR_OVERLOADED']._serialized_start=1854
-  _globals['_LOGERROR_OVERLOADED']._serialized_end=1866
-  _globals['_LOGERROR_LOGFULL']._serialized_start=1868
-  _globals['_LOGERROR_LOGFULL']._serialized_end=1877
-  _globals['_LOGERROR_TOOLARGE']._serialized_start=1879
-  _globals['_LOGERROR_TOOLARGE']._serialized_end=1932
-  _globals['_LOGERROR_TRIMMED']._serialized_start=1934
-  _globals['_LOGERROR_TRIMMED']._serialized_end=1965
-  _globals['_LOGERROR_BEYONDTAIL']._serialized_start=1967
-  _globals['_LOGERROR_BEYONDTAIL']._serialized_end=2000
-  _globals['_LOGERROR_SEQUENCEGAP']._serialized_start=2002
-  _globals['_LOGERROR_SEQUENCEGAP']._serialized_end=2033
-  _globals['_LOGERROR_UNKNOWNPRODUCER']._serialized_start=2035
-  _globals['_LOGERROR_UNKNOWNPRODUCER']._serialized_end=2052
-  _globals['_LOGERROR_INVALID']._serialized_start=2054
-  _globals['_LOGERROR_INVALID']._serialized_end=2063
-  _globals['_LOGERROR_PRODUCERTAKEN']._serialized_start=2065
-  _globals['_LOGERROR_PRODUCERTAKEN']._serialized_end=2080
-  _globals['_LOGERROR_RESTORED']._serialized_start=2082
-  _globals['_LOGERROR_RESTORED']._serialized_end=2092
-  _globals['_STATUSDETAILS']._serialized_start=2121
-  _globals['_STATUSDETAILS']._serialized_end=2206
-  _globals['_LOG']._serialized_start=2209
-  _globals['_LOG']._serialized_end=2664
+  _globals['_LOGERROR']._serialized_end=2215
+  _globals['_LOGERROR_UNKNOWNLOG']._serialized_start=1828
+  _globals['_LOGERROR_UNKNOWNLOG']._serialized_end=1854
+  _globals['_LOGERROR_NOTLEADER']._serialized_start=1856
+  _globals['_LOGERROR_NOTLEADER']._serialized_end=1900
+  _globals['_LOGERROR_UNAVAILABLE']._serialized_start=1902
+  _globals['_LOGERROR_UNAVAILABLE']._serialized_end=1915
+  _globals['_LOGERROR_OVERLOADED']._serialized_start=1917
+  _globals['_LOGERROR_OVERLOADED']._serialized_end=1929
+  _globals['_LOGERROR_LOGFULL']._serialized_start=1931
+  _globals['_LOGERROR_LOGFULL']._serialized_end=1940
+  _globals['_LOGERROR_TOOLARGE']._serialized_start=1942
+  _globals['_LOGERROR_TOOLARGE']._serialized_end=1995
+  _globals['_LOGERROR_TRIMMED']._serialized_start=1997
+  _globals['_LOGERROR_TRIMMED']._serialized_end=2028
+  _globals['_LOGERROR_BEYONDTAIL']._serialized_start=2030
+  _globals['_LOGERROR_BEYONDTAIL']._serialized_end=2063
+  _globals['_LOGERROR_SEQUENCEGAP']._serialized_start=2065
+  _globals['_LOGERROR_SEQUENCEGAP']._serialized_end=2096
+  _globals['_LOGERROR_OTHERRECORD']._serialized_start=2098
+  _globals['_LOGERROR_OTHERRECORD']._serialized_end=2129
+  _globals['_LOGERROR_UNKNOWNPRODUCER']._serialized_start=2131
+  _globals['_LOGERROR_UNKNOWNPRODUCER']._serialized_end=2148
+  _globals['_LOGERROR_INVALID']._serialized_start=2150
+  _globals['_LOGERROR_INVALID']._serialized_end=2159
+  _globals['_LOGERROR_PRODUCERTAKEN']._serialized_start=2161
+  _globals['_LOGERROR_PRODUCERTAKEN']._serialized_end=2176
+  _globals['_LOGERROR_RESTORED']._serialized_start=2178
+  _globals['_LOGERROR_RESTORED']._serialized_end=2188
+  _globals['_STATUSDETAILS']._serialized_start=2217
+  _globals['_STATUSDETAILS']._serialized_end=2302
+  _globals['_LOG']._serialized_start=2305
+  _globals['_LOG']._serialized_end=2760
 # @@protoc_insertion_point(module_scope)

@@ -14,8 +14,8 @@ weaker setting. Appends and Trim go to the log's leader, reads to any replica.
 Idempotent producers. A producer names itself and numbers its records from 0 without gaps. A record that is resent
 (its response was lost, the leader changed) is recognised by producer and sequence and gets its original offset;
 it is in the log once. One program at a time may use a producer id: its streams take over from each other. A log
-remembers the 10,000 producers that appended last, and the offsets of the last 16 requests of each: keep at most 16
-requests of a producer in flight.
+remembers every producer for good, so start an id that is used only once with "~": it is forgotten after an idle
+hour. A log has the offsets of each producer's last 16 requests: keep at most 16 requests of a producer in flight.
 
 Errors are gRPC statuses with a LogError in `grpc-status-details-bin` (as google.rpc.Status carries details):
 
@@ -29,6 +29,7 @@ Errors are gRPC statuses with a LogError in `grpc-status-details-bin` (as google
     BeyondTail     OUT_OF_RANGE         the requested records don't exist yet
     SequenceGap    FAILED_PRECONDITION  a producer skipped a sequence; expected is the next one
     UnknownProducer FAILED_PRECONDITION an unknown or forgotten producer did not start with sequence 0
+    OtherRecord    FAILED_PRECONDITION  a resent record differs from the stored one; expected is the next sequence
     ProducerTaken  FAILED_PRECONDITION  another stream appends as this producer from now on
     Restored       FAILED_PRECONDITION  the request names an earlier history; acknowledged records may be lost
     Invalid        INVALID_ARGUMENT     the request is malformed
@@ -508,6 +509,23 @@ class LogError(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class OtherRecord(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        EXPECTED_FIELD_NUMBER: _builtins.int
+        expected: _builtins.int
+        def __init__(
+            self,
+            *,
+            expected: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class UnknownProducer(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -572,6 +590,7 @@ class LogError(_message.Message):
     INVALID_FIELD_NUMBER: _builtins.int
     PRODUCER_TAKEN_FIELD_NUMBER: _builtins.int
     RESTORED_FIELD_NUMBER: _builtins.int
+    OTHER_RECORD_FIELD_NUMBER: _builtins.int
     FIRST_SEQUENCE_FIELD_NUMBER: _builtins.int
     first_sequence: _builtins.int
     """AppendStream: of the request that was refused"""
@@ -601,6 +620,8 @@ class LogError(_message.Message):
     def producer_taken(self) -> Global___LogError.ProducerTaken: ...
     @_builtins.property
     def restored(self) -> Global___LogError.Restored: ...
+    @_builtins.property
+    def other_record(self) -> Global___LogError.OtherRecord: ...
     def __init__(
         self,
         *,
@@ -617,15 +638,16 @@ class LogError(_message.Message):
         invalid: Global___LogError.Invalid | None = ...,
         producer_taken: Global___LogError.ProducerTaken | None = ...,
         restored: Global___LogError.Restored | None = ...,
+        other_record: Global___LogError.OtherRecord | None = ...,
         first_sequence: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "restored", b"restored", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "other_record", b"other_record", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "restored", b"restored", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "restored", b"restored", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence", "beyond_tail", b"beyond_tail", "first_sequence", b"first_sequence", "invalid", b"invalid", "kind", b"kind", "log_full", b"log_full", "not_leader", b"not_leader", "other_record", b"other_record", "overloaded", b"overloaded", "producer_taken", b"producer_taken", "restored", b"restored", "sequence_gap", b"sequence_gap", "too_large", b"too_large", "trimmed", b"trimmed", "unavailable", b"unavailable", "unknown_log", b"unknown_log", "unknown_producer", b"unknown_producer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__first_sequence: _TypeAlias = _typing.Literal["first_sequence"]  # noqa: Y015
     _WhichOneofArgType__first_sequence: _TypeAlias = _typing.Literal["_first_sequence", b"_first_sequence"]  # noqa: Y015
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["unknown_log", "not_leader", "unavailable", "overloaded", "log_full", "too_large", "trimmed", "beyond_tail", "sequence_gap", "unknown_producer", "invalid", "producer_taken", "restored"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["unknown_log", "not_leader", "unavailable", "overloaded", "log_full", "too_large", "trimmed", "beyond_tail", "sequence_gap", "unknown_producer", "invalid", "producer_taken", "restored", "other_record"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__first_sequence) -> _WhichOneofReturnType__first_sequence | None: ...

@@ -14,8 +14,8 @@ weaker setting. Appends and Trim go to the log's leader, reads to any replica.
 Idempotent producers. A producer names itself and numbers its records from 0 without gaps. A record that is resent
 (its response was lost, the leader changed) is recognised by producer and sequence and gets its original offset;
 it is in the log once. One program at a time may use a producer id: its streams take over from each other. A log
-remembers the 10,000 producers that appended last, and the offsets of the last 16 requests of each: keep at most 16
-requests of a producer in flight.
+remembers every producer for good, so start an id that is used only once with "~": it is forgotten after an idle
+hour. A log has the offsets of each producer's last 16 requests: keep at most 16 requests of a producer in flight.
 
 Errors are gRPC statuses with a LogError in `grpc-status-details-bin` (as google.rpc.Status carries details):
 
@@ -29,6 +29,7 @@ Errors are gRPC statuses with a LogError in `grpc-status-details-bin` (as google
     BeyondTail     OUT_OF_RANGE         the requested records don't exist yet
     SequenceGap    FAILED_PRECONDITION  a producer skipped a sequence; expected is the next one
     UnknownProducer FAILED_PRECONDITION an unknown or forgotten producer did not start with sequence 0
+    OtherRecord    FAILED_PRECONDITION  a resent record differs from the stored one; expected is the next sequence
     ProducerTaken  FAILED_PRECONDITION  another stream appends as this producer from now on
     Restored       FAILED_PRECONDITION  the request names an earlier history; acknowledged records may be lost
     Invalid        INVALID_ARGUMENT     the request is malformed

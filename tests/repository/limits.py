@@ -144,7 +144,6 @@ def kept():
         ("the `args` and attributes of a declared exception", size(f"{STEPS}.results.exceptions.ATTRIBUTES_BYTES_MAX"), "the largest are left out"),
         ("a value of state in the journal of an invocation that has ended", size(f"{NODE}.machine.journal.large_reads.RETAINED_VALUE_BYTES_MAX"), "only its size is kept"),
         ("failed work of a partition, beyond its ordinary retention", size(f"{NODE}.machine.retention.kept_failures.BYTES_MAX"), "the oldest has only its [ordinary retention](../operations/invocations.md#limits)"),
-        ("producers of a public log", count(f"{LOG}.public.producers.PRODUCERS_MAX"), "the one with the oldest append is forgotten"),
         ("bulk actions that have ended", count(f"{SERVER}.admin.jobs.supervisor.ENDED_MAX"), "the oldest is deleted"),
     ]  # fmt: skip
 

@@ -66,6 +66,7 @@ from holdfast_log.health.report import DiskPart, DiskPhase
 from holdfast_log.node.log_node import LogNode
 from holdfast_partition_processor.catalog.catalog import Settings
 from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model.cluster.release import DATED_RECORDS_FORMAT
 from holdfast_partition_processor.tables.errors import StoreCorrupted
 from holdfast_proto import admin_pb2 as pb
 
@@ -113,6 +114,7 @@ class Node:
             config.log.public_logs,
             public_log_options(config),
             leader_elsewhere=partial(leader_of_log, self.metadata),
+            is_upgraded=lambda: admin.upgrade.keeper.format >= DATED_RECORDS_FORMAT,
         )
         self._host = PartitionHost(
             base,

@@ -12,7 +12,7 @@ Guarantees
   without gaps.
 * The records of one request are appended contiguously and atomically.
 * A record that a producer sends again is stored only once, as long as the log remembers the producer
-  (`producers.PRODUCERS_MAX`).
+  (see `producers`).
 * Readers see only committed records, in the same order on every replica.
 
 Storage

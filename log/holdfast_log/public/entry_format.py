@@ -14,6 +14,10 @@
               | u8   | u64           | u64         |           |
               +------+---------------+-------------+-----------+        all little-endian
 
+A *dated* entry has a kind of its own, which the previous release can't read. In dated records, the leader's time (u64)
+follows the first offset, and each append has the checksums of its first and its last record (u32 each) before its id.
+A dated trim has the dated form of `Producers.encode`.
+
 Records are never parsed: a request's bytes are joined here and sliced again for a reader.
 """
 
@@ -22,6 +26,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from enum import IntEnum
+from zlib import crc32
 
 import msgspec
 
@@ -29,6 +34,8 @@ from holdfast_log.types import FormatTooNew
 
 _RECORDS = struct.Struct("<BIIQ")
 _APPEND = struct.Struct("<BIIQ")
+_TIME = struct.Struct("<Q")
+_CHECKSUMS = struct.Struct("<II")
 _TRIM = struct.Struct("<BQQ")
 
 LENGTH_BYTES = 4
@@ -37,6 +44,8 @@ LENGTH_BYTES = 4
 class EntryType(IntEnum):
     RECORDS = 1
     TRIM = 2
+    DATED_RECORDS = 3
+    DATED_TRIM = 4
 
 
 class ProducerAppend(msgspec.Struct, frozen=True):
@@ -46,6 +55,8 @@ class ProducerAppend(msgspec.Struct, frozen=True):
     start: int
     count: int
     first_sequence: int
+    checksums: tuple[int, int] | None = None
+    """Of the first and the last record, in a dated entry."""
 
 
 class RecordsHeader(msgspec.Struct, frozen=True):
@@ -55,6 +66,8 @@ class RecordsHeader(msgspec.Struct, frozen=True):
     count: int
     appends: tuple[ProducerAppend, ...]
     lengths_at: int
+    time_ms: int | None = None
+    """None unless the entry is dated."""
 
 
 class Trim(msgspec.Struct, frozen=True):
@@ -66,20 +79,31 @@ class Trim(msgspec.Struct, frozen=True):
     before_offset: int
     next_offset: int
     producers: bytes
+    is_dated: bool = False
+
+
+def checksum_of(record: bytes) -> int:
+    return crc32(record)
 
 
 def encode_records(
-    first_offset: int, appends: Sequence[ProducerAppend], records: Sequence[bytes]
+    first_offset: int, appends: Sequence[ProducerAppend], records: Sequence[bytes], time_ms: int | None = None
 ) -> tuple[bytes, RecordsHeader]:
     """Return the payload, and the header that `decode_header` would return for it."""
-    parts = [_RECORDS.pack(EntryType.RECORDS, len(appends), len(records), first_offset)]
+    kind = EntryType.RECORDS if time_ms is None else EntryType.DATED_RECORDS
+    parts = [_RECORDS.pack(kind, len(appends), len(records), first_offset)]
+    if time_ms is not None:
+        parts.append(_TIME.pack(time_ms))
     for append in appends:
         parts.append(_APPEND.pack(len(append.producer_id), append.start, append.count, append.first_sequence))
+        assert (append.checksums is None) == (time_ms is None), "exactly the appends of dated entries have checksums"
+        if append.checksums is not None:
+            parts.append(_CHECKSUMS.pack(*append.checksums))
         parts.append(append.producer_id)
     lengths_at = sum(map(len, parts))
     parts.append(struct.pack(f"<{len(records)}I", *map(len, records)))
     parts += records
-    return b"".join(parts), RecordsHeader(first_offset, len(records), tuple(appends), lengths_at)
+    return b"".join(parts), RecordsHeader(first_offset, len(records), tuple(appends), lengths_at, time_ms)
 
 
 def entry_bytes(records: Sequence[bytes]) -> int:
@@ -88,23 +112,32 @@ def entry_bytes(records: Sequence[bytes]) -> int:
 
 
 def encode_trim(trim: Trim) -> bytes:
-    return _TRIM.pack(EntryType.TRIM, trim.before_offset, trim.next_offset) + trim.producers
+    kind = EntryType.DATED_TRIM if trim.is_dated else EntryType.TRIM
+    return _TRIM.pack(kind, trim.before_offset, trim.next_offset) + trim.producers
 
 
 def decode_header(payload: bytes) -> RecordsHeader | Trim:
     """Decode an entry without its records. Raises FormatTooNew."""
     kind = payload[0]
-    if kind == EntryType.RECORDS:
+    if kind in (EntryType.RECORDS, EntryType.DATED_RECORDS):
         _, appends, records, first_offset = _RECORDS.unpack_from(payload)
         at, found = _RECORDS.size, list[ProducerAppend]()
+        time_ms = checksums = None
+        if kind == EntryType.DATED_RECORDS:
+            (time_ms,) = _TIME.unpack_from(payload, at)
+            at += _TIME.size
         for _ in range(appends):
             length, start, count, first_sequence = _APPEND.unpack_from(payload, at)
-            at += _APPEND.size + length
-            found.append(ProducerAppend(payload[at - length : at], start, count, first_sequence))
-        return RecordsHeader(first_offset, records, tuple(found), at)
-    if kind == EntryType.TRIM:
+            at += _APPEND.size
+            if time_ms is not None:
+                checksums = _CHECKSUMS.unpack_from(payload, at)
+                at += _CHECKSUMS.size
+            found.append(ProducerAppend(payload[at : at + length], start, count, first_sequence, checksums))
+            at += length
+        return RecordsHeader(first_offset, records, tuple(found), at, time_ms)
+    if kind in (EntryType.TRIM, EntryType.DATED_TRIM):
         _, before_offset, next_offset = _TRIM.unpack_from(payload)
-        return Trim(before_offset, next_offset, payload[_TRIM.size :])
+        return Trim(before_offset, next_offset, payload[_TRIM.size :], is_dated=kind == EntryType.DATED_TRIM)
     raise FormatTooNew(f"the log holds an entry of type {kind}, which this release does not know; use a newer release")
 
 

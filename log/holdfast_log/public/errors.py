@@ -62,6 +62,15 @@ class UnknownProducer(LogError):
         )
 
 
+class OtherRecord(LogError):
+    def __init__(self, producer_id: str, sequence: int, expected: int) -> None:
+        super().__init__(
+            f"producer {producer_id!r} has appended another record with sequence {sequence}. If these are new records, "
+            f"use another producer id, or resume after sequence {expected - 1}"
+        )
+        self.expected = expected
+
+
 class ProducerTaken(LogError):
     def __init__(self, producer_id: str) -> None:
         super().__init__(f"another stream appends as producer {producer_id!r} from now on; is another program running?")

@@ -15,7 +15,14 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from holdfast_log.public.entry_format import ProducerAppend, RecordsHeader, Trim, encode_records, encode_trim
+from holdfast_log.public.entry_format import (
+    ProducerAppend,
+    RecordsHeader,
+    Trim,
+    checksum_of,
+    encode_records,
+    encode_trim,
+)
 from holdfast_log.public.errors import SequenceGap, UnknownProducer
 from holdfast_log.public.producers import Appended, Producers
 from holdfast_log.public.state import LogState
@@ -120,9 +127,16 @@ class Proposals:
     """The waiting and in-flight requests of one leader in one term."""
 
     def __init__(
-        self, log: PartitionLog, state: LogState, entry_bytes: int, explain: Callable[[LogError], LogError]
+        self,
+        log: PartitionLog,
+        state: LogState,
+        entry_bytes: int,
+        explain: Callable[[LogError], LogError],
+        entry_time: Callable[[], int | None],
     ) -> None:
-        """``explain`` translates an error about the group into one about the public log."""
+        """``explain`` translates an error about the group into one about the public log. ``entry_time`` returns the
+        time for an entry, or None if it must not be dated."""
+        self._entry_time = entry_time
         self.waiting_bytes = 0
         self.admission = Admission(state.producers)
         self._log = log
@@ -198,7 +212,8 @@ class Proposals:
         content: RecordsHeader | Trim
         first, starts = requests[0], list[int]()
         if isinstance(first, TrimRequest):
-            content = Trim(first.before_offset, self._end_offset, self._producers_at_end())
+            producers = self._producers_at_end()
+            content = Trim(first.before_offset, self._end_offset, producers.encode(), producers.is_dated)
             payload = encode_trim(content)
         else:
             payload, content = self._join(requests, starts)
@@ -210,23 +225,26 @@ class Proposals:
     def _join(self, requests: list[Request], starts: list[int]) -> tuple[bytes, RecordsHeader]:
         records: list[bytes] = []
         appends: list[ProducerAppend] = []
+        time_ms = self._entry_time()
         for request in requests:
             assert isinstance(request, Append)
             start, count = len(records), len(request.records)
             starts.append(start)
             if request.producer_id and count:
                 sequence = request.first_sequence + request.count - count
-                appends.append(ProducerAppend(request.producer_id, start, count, sequence))
+                first, last = request.records[0], request.records[-1]
+                checksums = None if time_ms is None else (checksum_of(first), checksum_of(last))
+                appends.append(ProducerAppend(request.producer_id, start, count, sequence, checksums))
             records += request.records
-        return encode_records(self._end_offset, appends, records)
+        return encode_records(self._end_offset, appends, records, time_ms)
 
-    def _producers_at_end(self) -> bytes:
-        """Return the encoded producers as they will be once all proposals in flight are committed."""
+    def _producers_at_end(self) -> Producers:
+        """Return the producers as they will be once all proposals in flight are committed."""
         producers = self._state.producers.copy()
         for proposal in self._in_flight:
             if isinstance(proposal.content, RecordsHeader):
                 producers.record_entry(proposal.content)
-        return producers.encode()
+        return producers
 
     def _refuse(self, requests: list[Request], error: LogError) -> None:
         refused = [*requests, *self._waiting]

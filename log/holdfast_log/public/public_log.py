@@ -37,8 +37,13 @@ class PublicLog:
         *,
         disk: Disk,
         call_soon: Callable[[Callable[[], object]], object],
+        clock_ms: Callable[[], int] = lambda: 0,
+        may_date: Callable[[], bool] = lambda: False,
     ) -> None:
-        """``disk`` is used for snapshots."""
+        """``disk`` is used for snapshots. ``may_date`` returns whether all replicas can read dated entries."""
+        self._clock_ms = clock_ms
+        self._may_date = may_date
+        self._writes_dates = False
         self.number = number
         self.group = group
         self.options = options
@@ -168,7 +173,9 @@ class PublicLog:
             if entry.kind is EntryKind.NORMAL:
                 self._take(entry)
             elif entry.kind is EntryKind.EMPTY and entry.term == self._led_term:
-                self._proposals = Proposals(self.group, self.state, self.options.entry_bytes, self._explain)
+                self._proposals = Proposals(
+                    self.group, self.state, self.options.entry_bytes, self._explain, self._entry_time
+                )
         self._update_readable()
         self.grown.set()
         self.grown.clear()
@@ -244,6 +251,11 @@ class PublicLog:
         if self._led_term is not None:
             raise NotReady(f"this node has just become the leader of log {self.number} and is still reading it")
         raise LogNotLed(self.number, self.leader)
+
+    def _entry_time(self) -> int | None:
+        """Return the time for the next entry, or None if it must not be dated."""
+        self._writes_dates = self._writes_dates or self.state.producers.is_dated or self._may_date()
+        return self._clock_ms() if self._writes_dates else None
 
     def _deposed_error(self) -> LogNotLed:
         return LogNotLed(self.number, self.leader, "; requests in flight may or may not have been appended")

@@ -103,7 +103,7 @@ class LogState:
         if not self.whole:
             self._first_offset_known = self.whole = True
             self.next_offset = trim.next_offset
-            self.producers = Producers.decode(trim.producers)
+            self.producers = Producers.decode(trim.producers, is_dated=trim.is_dated)
         self.first_offset = max(self.first_offset, min(trim.before_offset, self.next_offset))
         if self.first_offset == self.next_offset:
             self.offsets.clear()

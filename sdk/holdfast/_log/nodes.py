@@ -92,7 +92,7 @@ class Refusal:
                 return TooLarge(message, details.too_large.limit)
             case "restored":
                 return LogRestored(message)
-            case "sequence_gap" | "unknown_producer" | "producer_taken":
+            case "sequence_gap" | "other_record" | "unknown_producer" | "producer_taken":
                 return ProducerConflict(message)
             case _:
                 return LogUnavailable(message) if self.is_retryable else LogError(message)

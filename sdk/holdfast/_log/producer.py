@@ -7,7 +7,6 @@ A producer has an id and numbers its records with a *sequence*, so the log can d
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -18,6 +17,7 @@ from holdfast._log.nodes import ATTEMPT_SECONDS_MAX, LogNodes, Refusal, new_back
 from holdfast._log.queue import AppendQueue, Group
 from holdfast.log_errors import LogError, LogUnavailable, ProducerConflict, TooLarge
 from holdfast_proto import log_pb2 as pb
+from holdfast_proto.names.producers import temporary_producer_id
 from holdfast_proto.system.back_off import BackOff
 
 APPEND_BYTES_MAX = 32 * 1024 * 1024
@@ -43,7 +43,7 @@ class LogProducer:
         self._nodes = nodes
         self._log = log
         self._named = producer_id is not None
-        self._producer_id = producer_id or _fresh_id()
+        self._producer_id = producer_id or temporary_producer_id()
         self._positioned = not self._named  # Whether the next sequence is known.
         self._queue = AppendQueue()
         self._wake = asyncio.Event()
@@ -227,7 +227,7 @@ class LogProducer:
             # Groups that were sent only once are not in the log, and continue under a fresh id.
             self._fail_groups(lambda group: group.attempts > 1, ProducerConflict(f"{error}{UNKNOWN}"))
         else:
-            if refusal.kind in ("producer_taken", "restored"):
+            if refusal.kind in ("producer_taken", "other_record", "restored"):
                 self._final = refusal
             self._give_up(error)
 
@@ -264,7 +264,7 @@ class LogProducer:
         if self._named:
             self._positioned = False
         else:
-            self._producer_id = _fresh_id()
+            self._producer_id = temporary_producer_id()
             self._queue.renumber(0)
         for group in self._queue.groups():
             group.attempts = 0
@@ -289,7 +289,3 @@ def _raise_bugs(*tasks: asyncio.Task[None]) -> None:
 def _error(message: str) -> grpc.aio.AioRpcError:
     metadata = grpc.aio.Metadata()
     return grpc.aio.AioRpcError(grpc.StatusCode.UNKNOWN, metadata, metadata, message)
-
-
-def _fresh_id() -> str:
-    return secrets.token_urlsafe(16)

@@ -84,6 +84,8 @@ def test_the_same_command_again_appends_nothing(real: RealNode, tail: int, key: 
     result = real.cli("log", "append", "--producer", key, "--sequence", "5", "x")
     assert (result.code, "the next one is 2" in result.err) == (1, True)
     assert real.cli("log", "append", "--producer", key, "x").code == 2
+    result = real.cli("log", "append", "--producer", key, "--sequence", "0", "a", "x", "y")
+    assert (result.code, result.out, "resume after sequence 1" in result.err) == (1, "", True)
 
 
 def test_tail_starts_at_an_offset_and_stops_after_a_count(real: RealNode, tail: int) -> None:

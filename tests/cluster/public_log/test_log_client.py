@@ -260,7 +260,7 @@ class TestProducers:
     async def test_an_unnamed_producer_that_was_forgotten_takes_another_name(
         self, site: Site, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(producers_module, "PRODUCERS_MAX", 1)
+        monkeypatch.setattr(producers_module, "TEMPORARY_MS", -1)
         async with LogClient(site.address) as first, LogClient(site.address) as second:
             for number in range(3):
                 assert await first.append(b"a") == 2 * number

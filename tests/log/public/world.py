@@ -27,7 +27,8 @@ class World:
     def __init__(self, replicas: int = 1, options: PublicLogOptions | None = None) -> None:
         self.entries: list[Entry] = []
         self.proposed: list[Entry] = []
-        self.term = 0
+        self.term = self.time_ms = 0
+        self.is_upgraded = True
         self.options = options or PublicLogOptions()
         self.soon: list[Callable[[], object]] = []
         self.disk = SimulatedDisk()
@@ -42,7 +43,13 @@ class World:
         group = self.groups[replica]
         assert not group.is_leader
         log = PublicLog(
-            0, group, self.options, disk=SimulatedDisk(), call_soon=lambda callback: self.soon.append(callback)
+            0,
+            group,
+            self.options,
+            disk=SimulatedDisk(),
+            call_soon=lambda callback: self.soon.append(callback),
+            clock_ms=lambda: self.time_ms,
+            may_date=lambda: self.is_upgraded,
         )
         log.start()
         return log

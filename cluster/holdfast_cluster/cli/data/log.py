@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import codecs
 import os
-import secrets
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -20,6 +20,7 @@ from holdfast_cluster.cli.common.dry_run import print_dry_run
 from holdfast_cluster.cli.common.failure import UNAVAILABLE, USAGE, CommandFailed
 from holdfast_cluster.cli.common.options import MAY_BE_EMPTY, client_options, dry_run_option, is_dry_run, yes_option
 from holdfast_cluster.cli.common.output import note, print_fields, print_json, print_value
+from holdfast_proto.names.producers import TEMPORARY_PREFIX, temporary_producer_id
 from holdfast_proto.notation.text import Unreadable, decode
 
 if TYPE_CHECKING:
@@ -68,7 +69,8 @@ def append(
     The input must be UTF-8. Its line ends, also CRLF, and a byte-order mark are not part of the records.
 
     Records that had to be resent, for example after a leader change, are in the log once. With --producer and
-    --sequence the whole command is idempotent: running it again appends nothing.
+    --sequence the whole command is idempotent: running it again appends nothing, and it fails if the log has other
+    records with these sequence numbers.
 
     \b
     Examples:
@@ -87,7 +89,7 @@ def append(
         return
     if not records:
         _check_file(sys.stdin.buffer)
-    appender = _Appender(LogConnection(address), number, producer or secrets.token_urlsafe(16), sequence or 0)
+    appender = _Appender(LogConnection(address), number, producer or temporary_producer_id(), sequence or 0)
     try:
         for batch in [[record.encode() for record in records]] if records else _batches(_lines(sys.stdin.buffer)):
             appender.append(batch)
@@ -116,8 +118,9 @@ class _Appender:
 
     def resume_advice(self) -> str:
         """Explain how to resume after a failure. Records in flight may be stored; resent ones are deduplicated."""
-        options = f"--producer {self._producer_id} --sequence {self._sequence}"
-        return f"appended so far: {self.count:,}; to continue without duplicates, append the rest with {options}"
+        options = f"--producer {shlex.quote(self._producer_id)} --sequence {self._sequence}"
+        when = " within an hour" if self._producer_id.startswith(TEMPORARY_PREFIX) else ""
+        return f"appended so far: {self.count:,}; to continue without duplicates{when}, append the rest with {options}"
 
     def append(self, records: list[bytes]) -> None:
         from holdfast_proto import log_pb2

@@ -19,6 +19,7 @@ import grpc
 import grpc.aio
 
 from holdfast_cluster.core.public_log.public_logs import PublicLogs
+from holdfast_cluster.core.public_log.repeats import check_repeats
 from holdfast_log.public.errors import InvalidRequest, LogRestored, ProducerTaken
 from holdfast_log.public.producers import Appended
 from holdfast_log.types import LogError
@@ -167,6 +168,8 @@ class AppendStream:
     async def _append(self, request: pb.AppendRequest) -> None:
         """Append a request's records, after waiting until the stream and the log have capacity. Raises LogError."""
         log = self._logs.get(self._log)
+        records, first_sequence = list(request.records), request.first_sequence
+        await check_repeats(self._logs, log, self._producer_id, first_sequence, records)
         while self._unanswered_bytes > UNANSWERED_BYTES_MAX or self._unanswered > UNANSWERED_REQUESTS_MAX:
             self._has_capacity.clear()
             await self._has_capacity.wait()
@@ -174,7 +177,6 @@ class AppendStream:
             await log.capacity_available.wait()
         if self._ended:
             return
-        records, first_sequence = list(request.records), request.first_sequence
         size = sum(map(len, records))
 
         def done(appended: Sequence[Appended]) -> None:

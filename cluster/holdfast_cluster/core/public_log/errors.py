@@ -14,6 +14,7 @@ from holdfast_log.public.errors import (
     LogRestored,
     NotReady,
     OffsetTrimmed,
+    OtherRecord,
     ProducerTaken,
     RecordsTooLarge,
     SequenceGap,
@@ -89,6 +90,10 @@ def _gap(error: SequenceGap) -> pb.LogError:
     return pb.LogError(sequence_gap=pb.LogError.SequenceGap(expected=error.expected))
 
 
+def _other_record(error: OtherRecord) -> pb.LogError:
+    return pb.LogError(other_record=pb.LogError.OtherRecord(expected=error.expected))
+
+
 def _plain(field: str) -> Callable[[LogError], pb.LogError]:
     """Return the builder of details for an error kind that has no fields."""
 
@@ -112,6 +117,7 @@ _KINDS: Mapping[type[Exception], tuple[grpc.StatusCode, Callable[..., pb.LogErro
     OffsetTrimmed: (OUT_OF_RANGE, _trimmed),
     BeyondTail: (OUT_OF_RANGE, _beyond),
     SequenceGap: (PRECONDITION, _gap),
+    OtherRecord: (PRECONDITION, _other_record),
     UnknownProducer: (PRECONDITION, _plain("unknown_producer")),
     UnknownLog: (grpc.StatusCode.NOT_FOUND, _unknown_log),
     ProducerTaken: (PRECONDITION, _plain("producer_taken")),

@@ -15,6 +15,7 @@ import grpc.aio
 from holdfast_cluster.core.public_log.append_stream import AppendStream, AppendStreams, Context, StreamRefused
 from holdfast_cluster.core.public_log.errors import Addresses, refusal_of
 from holdfast_cluster.core.public_log.public_logs import PublicLogs
+from holdfast_cluster.core.public_log.repeats import check_repeats
 from holdfast_log.public.errors import LogRestored, NotReady
 from holdfast_log.public.options import MIB
 from holdfast_log.public.producers import Appended
@@ -49,9 +50,14 @@ class LogServicer(log_pb2_grpc.LogServicer):
         self._streams.end(NotReady("the node is stopping"))
 
     async def Append(self, request: pb.AppendRequest, context: Context) -> pb.AppendResponse:
+        producer_id, records = request.producer_id.encode(), list(request.records)
+        try:
+            await check_repeats(self._logs, self._logs.get(request.log), producer_id, request.first_sequence, records)
+        except (LogError, OSError) as error:
+            await self._abort(context, error)
+
         def ask(done: Callable[[Sequence[Appended]], None], failed: Failed) -> None:
-            log = self._logs.get(request.log)
-            log.append(request.producer_id.encode(), request.first_sequence, list(request.records), done, failed)
+            self._logs.get(request.log).append(producer_id, request.first_sequence, records, done, failed)
 
         appended = await self._answer(context, ask)
         return pb.AppendResponse(

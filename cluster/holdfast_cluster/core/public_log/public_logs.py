@@ -14,6 +14,8 @@ from holdfast_log.public.reader import LogReader
 from holdfast_log.runtime.disk import FileDisk
 from holdfast_log.runtime.files import Disk
 from holdfast_log.types import public_log_group
+from holdfast_partition_processor.model.cluster.release import DATED_RECORDS_FORMAT
+from holdfast_proto.system.wall_clock import wall_clock_ms
 
 RECENT_BYTES_MAX = 64 * 1024 * 1024
 """The caches of all public logs together. Readers get older records from the WAL."""
@@ -35,8 +37,13 @@ class PublicLogs:
         *,
         leader_elsewhere: Callable[[int], str | None] = lambda number: None,
         disk: Disk | None = None,
+        clock_ms: Callable[[], int] = wall_clock_ms,
+        is_upgraded: Callable[[], bool] | None = None,
     ) -> None:
-        """``leader_elsewhere`` returns the desired leader of a log that this node does not host."""
+        """``leader_elsewhere`` returns the desired leader of a log that this node does not host. ``is_upgraded``
+        returns whether the upgrade is finished; a node for logs only has no such step."""
+        self._clock_ms = clock_ms
+        self._may_date = is_upgraded or self._began_with_this_release
         self.options = options
         self._node = node
         self._count = count
@@ -55,8 +62,23 @@ class PublicLogs:
     def host(self, number: int) -> None:
         """Start serving a log whose group this node hosts."""
         group, call_soon = self._node.group(public_log_group(number)), asyncio.get_running_loop().call_soon
-        log = self._logs[number] = PublicLog(number, group, self.options, disk=self._disk, call_soon=call_soon)
+        log = self._logs[number] = PublicLog(
+            number,
+            group,
+            self.options,
+            disk=self._disk,
+            call_soon=call_soon,
+            clock_ms=self._clock_ms,
+            may_date=self._may_date,
+        )
         log.start()
+
+    def _began_with_this_release(self) -> bool:
+        """Return whether the logs hold nothing for which an operator could go back to the previous release."""
+        if any(log.state.producers.is_dated for log in self):
+            return True
+        is_empty = all(log.readable and not log.state.next_offset for log in self)
+        return is_empty and all(self._node.format_of(peer) >= DATED_RECORDS_FORMAT for peer in self._node.peers())
 
     def leave(self, number: int) -> None:
         """Stop serving a log that has moved to other nodes."""

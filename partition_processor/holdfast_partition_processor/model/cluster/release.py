@@ -224,6 +224,8 @@ OVERSIZED_RESULTS_FORMAT = 8
 """From this format on, a notification that no frame can hold is stored as a failure with code 413."""
 ALL_GAPS_FORMAT = 8
 """From this format on, a producer's gaps are kept through any number of restores; see `machine.delivery`."""
+DATED_RECORDS_FORMAT = 8
+"""Introduced the dated entries of public logs; see `holdfast_log.public.producers`."""
 RECORD_MARKS_FORMAT = 8
 """Introduced the digests of producers' records; see `model.features.record_marks`."""
 SHARED_RESULTS_FORMAT = 8
@@ -272,6 +274,7 @@ WAITING_CHANGES = (
     "Names of limits that are equal in their first 256 characters name different limits.",
     "An invocation may hold or await more than 1,000 permits, and more than 100,000 may wait for one limit.",
     "A producer can send the records that a restore has lost even after 32 further restores.",
+    "A public log remembers more than 10,000 producers, and compares repeats of their trimmed records.",
     "`ingest` raises if a repeated offset has other content.",
     "An invalid command, such as a signal to a malformed id, fails alone and repeats no step.",
     "A text file for an agent gets plain line ends, and UTF-16 must be declared.",

@@ -4,7 +4,8 @@ asyncio lets the other parts of a ``gather`` go on, so a charge among them could
 the cleanup only waited for their running steps, each coroutine would go on to its next step meanwhile. So they begin
 nothing more. That is done only if no clause or ``with`` can catch the error: the end of the run would drop them anyway.
 
-A task that the handler has created itself is left to the handler, which may await it in its cleanup.
+A task that the handler has created itself is left to the handler, which may await it in its cleanup. For the same
+reason, a running step is not asked to stop: the cleanup may need its result, to undo it.
 """
 
 from __future__ import annotations

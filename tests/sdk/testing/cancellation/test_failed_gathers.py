@@ -334,45 +334,23 @@ async def test_neither_a_retry_nor_a_queued_step_begins_during_the_cleanup():
     assert await ledger_of(code, replay="never") == ["tried", "charged", "refunded"]
 
 
-def export() -> str:
-    bank.is_asked.set()
-    while not (bank.answers.wait(0.01) or step_cancelled()):
-        pass
-    bank.ledger.append("whole" if bank.answers.is_set() else "half")
-    return bank.ledger[-1]
+async def test_the_cleanup_can_use_the_result_of_a_step_that_polls():
+    def book() -> str:
+        bank.is_asked.set()
+        while not (bank.answers.wait(0.01) or step_cancelled()):
+            pass
+        return "room 7"
 
-
-async def publish(ctx):
-    await ctx.run(note, f"published {await ctx.run(export)}")
-
-
-@pytest.mark.parametrize("refund", [by_step, by_call])
-@pytest.mark.parametrize("replay", ["always", "never"])
-async def test_the_cleanup_asks_a_polling_step_to_stop(refund, replay):
     async def code(ctx: Context) -> None:
-        await in_finally(ctx, lambda ctx: asyncio.gather(publish(ctx), reserve(ctx)), refund)
+        booked = ctx.run(book)
 
-    services, handler = served(code)
-    async with Engine(services, replay=replay) as engine:
-        with pytest.raises(TerminalError, match="declined"):
-            await asyncio.wait_for(engine.call(handler), SECONDS_MAX)
-    assert bank.ledger == ["half", "refunded"]
-
-
-async def test_cleanup_that_awaits_the_stopped_step_gets_no_partial_result():
-    async def code(ctx: Context) -> None:
-        exported = ctx.run(export)
-        try:
-            await asyncio.gather(exported, ctx.run(decline))
-        finally:
+        async def unbook(ctx):
             await by_step(ctx)
-            await ctx.run(note, f"published {await exported}")
+            await ctx.run(note, f"unbooked {await booked}")
 
-    services, handler = served(code)
-    async with Engine(services) as engine:
-        with pytest.raises(TerminalError, match="'export' was stopped"):
-            await asyncio.wait_for(engine.call(handler), SECONDS_MAX)
-    assert bank.ledger == ["half", "refunded"]
+        await in_finally(ctx, lambda ctx: asyncio.gather(booked, ctx.run(decline)), unbook)
+
+    assert await ledger_of(code) == ["refunded", "unbooked room 7"]
 
 
 async def caught_later(ctx, work):

@@ -56,10 +56,6 @@ def after_only_execution(step: Step, error: BaseException, owner: StepOwner) -> 
     return _give_up(step, at_most_once.unknown_if_only_execution(step, _failed_with(step, error)), error, owner)
 
 
-def stopped_by_gather(step: Step) -> TerminalError:
-    return TerminalError(f"step {step.name!r} was stopped, because another part of its gather has failed")
-
-
 def unknown_outcome(step: Step, reason: str, cause: BaseException | None = None) -> TerminalError:
     """Return the failure of a step that runs at most once and may have acted. Log it if it ends a job."""
     failure = at_most_once.unknown_outcome(step, reason)

@@ -15,11 +15,11 @@ from holdfast._handler.journal.completions import Follower
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.clock import HandlerClock
 from holdfast._handler.runners.handling import Handling
-from holdfast._handler.steps.attempt.final_failures import stopped_by_gather
 from holdfast._handler.steps.attempt.owner import StepOwner, StepSet
 from holdfast._handler.steps.attempt.time_limit import TimeLimit
 from holdfast._handler.steps.model.step import ISSUED, RUNNING, Step
 from holdfast._handler.steps.process.executor import StepExecutor
+from holdfast.errors import TerminalError
 
 
 class _Deferral(NamedTuple):
@@ -116,7 +116,8 @@ class LeftSteps:
         steps, self._failing = self._failing, []
         for step in sorted(steps, key=lambda step: step.completion_id):
             if step in self._steps.executing and step.is_known_idle and not step.is_settled:
-                self._steps.finish_early(step, None, stopped_by_gather(step))
+                message = f"step {step.name!r} has no further attempt, because another part of its gather has failed"
+                self._steps.finish_early(step, None, TerminalError(message))
 
     # ---------------------------------------------------------------- calls and sends
 

@@ -39,7 +39,7 @@ _cleanups: dict[Job, set[Callable[[], None]]] = {}
 
 def step_cancelled() -> bool:
     """For long-running plain ``def`` steps: whether the step is asked to stop, because it has timed out, or its
-    invocation was cancelled or is failing outside a commit, has ended, or continues in another process::
+    invocation was cancelled outside a commit, has ended, or continues in another process::
 
         def export(rows: list[Row]) -> None:
             for row in rows:
@@ -53,8 +53,7 @@ def step_cancelled() -> bool:
     call: ThreadCall | None = getattr(_thread_state, "call", None)
     if call is None:
         return is_call_cancelled()
-    step: Step = _thread_state.step
-    if is_cancelled := call.is_overdue or step.is_of_failing_run or step.is_settled or is_result_unneeded():
+    if is_cancelled := call.is_overdue or _thread_state.step.is_settled or is_result_unneeded():
         call.is_cut_short = True
     return is_cancelled
 

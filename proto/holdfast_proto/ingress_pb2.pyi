@@ -998,7 +998,7 @@ class PublishRequest(_message.Message):
     idempotency_key: _builtins.str
     """a repeated one for this event and key publishes nothing"""
     retention_ms: _builtins.int
-    """how long later waits can receive it; 0: a week"""
+    """how long later waits can receive it; 0: 30 days"""
     token: _builtins.bytes
     """random, and the same in each retry: a retry is not reported as a repetition"""
     sorted_digest: _builtins.bytes

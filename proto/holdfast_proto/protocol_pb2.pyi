@@ -2203,7 +2203,7 @@ class PublishEventCommandMessage(_message.Message):
     key: _builtins.str
     idempotency_key: _builtins.str
     retention_ms: _builtins.int
-    """0: a week"""
+    """0: 30 days"""
     task: _builtins.int
     """as in CallCommandMessage"""
     result_completion_id: _builtins.int

@@ -629,7 +629,7 @@ class TimerKind(IntEnum):
     RETRY = 2  # `extra` is the attempt that failed.
     PURGE = 3  # All retention periods of the invocation have ended.
     PURGE_JOURNAL = 4  # The journal's retention ends before the others.
-    PURGE_OBJECT = 5  # The retention of a workflow's state and promises ends before the others.
+    PURGE_OBJECT = 5  # The retention of a workflow's state and promises, or of a result, ends before the others.
     DROP_FAILURES = 15  # The kept failures are over their cap. The id is that of the latest of them.
     SCHEDULE = 7  # The id is a schedule's. The timer fires as `ScheduleFired`.
     PURGE_STREAM = 11  # The stream's retention ends before the others.

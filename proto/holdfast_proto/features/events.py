@@ -24,10 +24,9 @@ VALUE_BYTES_MAX = 256 * 1024
 """The value is copied to each receiver. A codec may add `CODEC_BYTES_MAX` to it."""
 CODEC_BYTES_MAX = 128 * 1024
 _DAY_MS = 24 * 3_600_000
-RETENTION_MS = 7 * _DAY_MS
-"""How long an event is kept by default. A handler that sleeps over a weekend and then looks for one must find it."""
+RETENTION_MS = 30 * _DAY_MS
+"""How long an event is kept by default, and its idempotency key always. Other keys last as long by default."""
 RETENTION_MS_MAX = 365 * _DAY_MS
-IDEMPOTENCY_RETENTION_MS = _DAY_MS
 
 TIMED_OUT, MISSED, TOO_MANY = 408, 410, 429
 """The codes with which a wait fails."""

@@ -36,7 +36,7 @@ def run(steps, journal_retention_ms, version=c.FORMAT_VERSION):
         row = partition.storage.get_invocation(t.sortable_id(ID))
         bodies = (b"first", b"next", b"")
         calls = [c.Invoke(ID, CART, input_of(body, step)) for body in bodies]
-        answers.append([original_input.differs(partition.storage, row, call) for call in calls])
+        answers.append([original_input.differs_by_value(partition.storage, row, call) for call in calls])
     assert row.journal_purged
     return answers
 

@@ -380,7 +380,7 @@ def invocation_detail(
         detail.calling_service = row.caller
     elif row.by is InvokedBy.INGRESS:
         detail.calling_token = row.caller
-    if row.status is Status.COMPLETED and row.failure is None:
+    if row.status is Status.COMPLETED and row.failure is None and not row.result_purged:
         output = result_value(storage, row)
         if request.whole_output or len(output) <= OUTPUT_BYTES_MAX:
             detail.output = output

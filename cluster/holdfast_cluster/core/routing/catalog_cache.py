@@ -36,6 +36,7 @@ class CatalogCache:
     """Holds the latest catalog that this node knows, and notifies ``changed`` when it is replaced."""
 
     def __init__(self, router: Router, defaults: Settings, is_disk_healthy: Callable[[], bool] = lambda: True) -> None:
+        self._defaults = defaults
         self.catalog = Catalog.of((), defaults)
         self.cluster_id = 0
         """0 until the catalog has had a deployment; see `model.cluster.cluster_id`."""
@@ -84,7 +85,7 @@ class CatalogCache:
             self.cluster_id = rows.cluster_id or derive_cluster_id(rows.deployments)
             self.catalog = Catalog.of(
                 rows.deployments,
-                self.catalog.defaults,
+                self._defaults,
                 overrides=rows.overrides,
                 limits=rows.limits,
                 version=index,

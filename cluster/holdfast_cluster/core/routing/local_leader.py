@@ -57,10 +57,10 @@ from holdfast_partition_processor.machine.invocation.calls import DUPLICATE_REQU
 from holdfast_partition_processor.machine.invocation.queries import read_stream
 from holdfast_partition_processor.machine.retention import original_input
 from holdfast_partition_processor.machine.retention.retention import (
-    completion_due_ms,
     is_gone_for_callers,
     may_be_called_again,
     purge_due_ms,
+    result_due_ms,
 )
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome, Reply
 from holdfast_partition_processor.model.command import (
@@ -389,7 +389,7 @@ class LocalLeader(RequestHolder):
         if command.idempotency_key is None:
             return False
         row = self.processor.invocation(command.id)
-        return row is not None and original_input.differs(self.processor.storage, row, command)
+        return row is not None and original_input.differs_by_value(self.processor.storage, row, command)
 
     # ------------------------------------------------------------ reads
 
@@ -517,5 +517,5 @@ def _expires_ms(row: Invocation | None) -> int:
     """Return the time until which the result can be fetched by key or by id; 0 if it is not retained."""
     if row is None or row.status is not Status.COMPLETED:
         return 0
-    due_ms = completion_due_ms(row) if may_be_called_again(row) else purge_due_ms(row)
+    due_ms = result_due_ms(row) if may_be_called_again(row) else purge_due_ms(row)
     return due_ms if due_ms > row.completed_ms else 0

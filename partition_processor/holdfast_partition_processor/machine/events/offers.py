@@ -123,7 +123,7 @@ def _advance_rerun(
 
 
 def time_out(context: ApplyContext, wait: c.AwaitEvent) -> None:
-    began_late = wait.sent_ms - wait.since_ms > events.RETENTION_MS
+    began_late = wait.sent_ms - wait.since_ms > rows.default_retention_ms(context)
     hint = "; it looked back further than events are kept by default, so an earlier one may have expired"
     fail(context, wait, events.TIMED_OUT, "has timed out" + (hint if began_late else ""))
 

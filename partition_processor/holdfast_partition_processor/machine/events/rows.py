@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import UNLIMITED_EVENTS_FORMAT
+from holdfast_partition_processor.model.cluster.release import LASTING_KEYS_FORMAT, UNLIMITED_EVENTS_FORMAT
 from holdfast_partition_processor.model.features.event import (
     INLINE_TAKEN_MAX,
     RECEIVER_BYTES,
@@ -21,12 +21,19 @@ from holdfast_partition_processor.model.features.event import (
     position_key,
 )
 from holdfast_partition_processor.model.tables import TimerKind
+from holdfast_proto.features import events
 from holdfast_proto.names.namespaces import namespace_of
 
 WATCHES = b"w"
 """Follows a topic's id in the group of its watches."""
 _AFTER_ALL_WAITS = b"\xff" * 5
 """Is greater than each completion id in the sub of a wait."""
+_WEEK_MS = 7 * 86_400_000
+
+
+def default_retention_ms(context: ApplyContext) -> int:
+    """Return how long an event is kept if its command does not say."""
+    return events.RETENTION_MS if context.format >= LASTING_KEYS_FORMAT else _WEEK_MS
 
 
 def load(context: ApplyContext, topic_id: bytes) -> Topic:

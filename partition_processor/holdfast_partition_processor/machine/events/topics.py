@@ -26,7 +26,9 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
 from holdfast_partition_processor.model.cluster.release import (
+    COMPARED_CALLS_FORMAT,
     COMPARED_EVENTS_FORMAT,
+    LASTING_KEYS_FORMAT,
     UNLIMITED_CANCEL_ON_FORMAT,
     UNLIMITED_EVENTS_FORMAT,
 )
@@ -49,12 +51,14 @@ from holdfast_partition_processor.model.features.event import (
     position_key,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of, publication_id
+from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, KEY_RETENTION_MS
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events
 from holdfast_proto.journal.framing import CODEC_MARK, MessageType, value_prefix
 from holdfast_proto.names.identifiers import INVOCATION_ID_BYTES, encode_invocation_id
 from holdfast_proto.names.namespaces import local_name, namespace_of
+from holdfast_proto.values import outlines
 from holdfast_proto.values.bodies import digest_of, sorted_json
 
 TIMERS = frozenset(
@@ -118,7 +122,8 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
             if not unanswered:
                 context.set_timer(context.now_ms, t.timer(TimerKind.RECEIPT, record_id))
         context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, publication)
-        due_ms = context.now_ms + events.IDEMPOTENCY_RETENTION_MS
+        is_lasting = command.may_repeat and context.format >= LASTING_KEYS_FORMAT
+        due_ms = context.now_ms + (KEY_RETENTION_MS if is_lasting else DEFAULT_RETENTION_MS)
         context.set_timer(due_ms, t.timer(TimerKind.EXPIRE_EVENT_RECORD, record_id))
     _answer(context, command, receipt)
 
@@ -205,7 +210,11 @@ def _differs(context: ApplyContext, command: c.PublishEvent, earlier: Publicatio
     first = context.storage.get(t.EVENTS_KEPT, command.id, position_key(earlier.position))
     if earlier.digest in (digest_of(command.value), digest_of(in_order)):
         return False
-    return first is None or sorted_json(first.value) != in_order
+    if first is None or sorted_json(first.value) == in_order:
+        return first is None
+    return context.format < COMPARED_CALLS_FORMAT or not outlines.messages_agree(
+        first.value, first.declaration, command.value, command.declaration
+    )
 
 
 def _repeat_for_reruns(context: ApplyContext, topic_id: bytes, position: int) -> None:
@@ -369,7 +378,7 @@ def apply_withdraw(context: ApplyContext, command: c.WithdrawWait) -> None:
     if position is not None and command.value is None:
         records.remove_unread(context, command.id, position, command.sink.caller)
     if command.value is not None:
-        expires_ms = t.clamp_time(context.now_ms + events.RETENTION_MS)
+        expires_ms = t.clamp_time(context.now_ms + rows.default_retention_ms(context))
         declaration = context.declaration_to_store(command.declaration)
         event = KeptEvent(command.value, Audience(), context.index, expires_ms, declaration=declaration)
         position = _keep_for_receiver(context, command, cursor, event)

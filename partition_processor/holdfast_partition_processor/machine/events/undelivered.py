@@ -28,7 +28,7 @@ def record_unstarted(context: ApplyContext, run: Invocation, call: c.Invoke, eve
     if run.status is Status.COMPLETED:
         is_lost, note = not original_input.is_same_value(context.storage, run, call), " and had ended"
     else:  # A run that waits for events may receive this one that way.
-        is_lost = not run.awaits_events and original_input.plainly_differs(context.storage, run, call)
+        is_lost = not run.awaits_events and original_input.plainly_differs(context, run, call)
         note = "; a later wait of that run may still get it"
     if is_lost:
         why = f"it started no run, because {encode_invocation_id(run.id)} has its key{note}"

@@ -12,9 +12,11 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.events import rows
 from holdfast_partition_processor.machine.invocation import owners, references
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal.notification import completion, completion_key, is_completion
+from holdfast_partition_processor.machine.retention import key_expiry
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.features.event import Audience, Origin
@@ -38,6 +40,7 @@ def publish(
     topic, number = _topic(update.row, message.event, message.key), message.result_completion_id
     if message.HasField("idempotency_key"):
         identity = event_id(topic, services=None, identity=message.idempotency_key)
+        key_expiry.note_event(context, update, message)
     else:
         fresh = references.next_fresh_id(context, update, update.row.target, number, message.task)
         identity = event_id(topic, services=None, identity=update.id + fresh[PARTITION_KEY_BYTES:])
@@ -53,7 +56,7 @@ def publish(
             headers=trace + pb.InputCommandMessage(headers=headers).SerializeToString(),
             subscribers=resolved.subscribers,
             audience=Audience(),
-            retention_ms=message.retention_ms or events.RETENTION_MS,
+            retention_ms=message.retention_ms or rows.default_retention_ms(context),
             may_repeat=message.HasField("idempotency_key"),
             sink=c.ResponseSink(update.id, number, M.PUBLISH_EVENT_COMPLETION, update.row.incarnation),
             caller=update.row.target.service,

@@ -15,7 +15,14 @@ from holdfast_partition_processor.machine import schedules
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
 from holdfast_partition_processor.machine.ending import endings, failure_handler, left_calls, sharing, standing_work
 from holdfast_partition_processor.machine.events import topics, undelivered
-from holdfast_partition_processor.machine.invocation import access, dropped_starts, lifecycle, owners, workflow_updates
+from holdfast_partition_processor.machine.invocation import (
+    access,
+    dropped_starts,
+    lifecycle,
+    owners,
+    used_keys,
+    workflow_updates,
+)
 from holdfast_partition_processor.machine.invocation.queries import result_of
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import locks
@@ -60,7 +67,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         context.reply(command.request, Outcome.INVALID, f"an invocation id has {INVOCATION_ID_BYTES} bytes")
         return
     update = load(context, command.id)
-    if command.must_exist and _is_key_free(context, update, command):
+    if command.must_exist and (_is_key_free(context, update, command) or used_keys.lacks_result(update, command)):
         gone_callees.refuse(context, command)
     elif update is None:
         _create(context, command)
@@ -79,7 +86,7 @@ def apply_invoke(context: ApplyContext, command: c.Invoke) -> None:
         _create(context, command)
     elif command.reruns_failed and _may_be_replaced(context, update.row):
         _replace_failed_run(context, update, command)
-    elif command.follows_reset and update.row.by_id == command.by_id:
+    elif command.follows_reset and used_keys.is_own_callee(update.row, command):
         context.send(c.ResetCallee(update.id, command.by_id, command.sink))
     else:
         _call_existing(context, update, command)
@@ -125,6 +132,8 @@ def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.I
     """Handle a call whose id stays in use."""
     if not dropped_starts.is_refused(context, update.row, command):
         _record_if_unconsumed(context, update, command)
+    if used_keys.refuse_other_input(context, update, command):
+        return
     dropped_starts.note_call(context, update, command)
     owners.note_call(context, update, command)
     if command.sink is None or not retention.is_workflow(update.row):  # A handler's call of a workflow is refused.
@@ -154,7 +163,8 @@ def _record_if_unconsumed(context: ApplyContext, update: InvocationUpdate, comma
         return
     # A call of a workflow gets 409, and a client that reuses an idempotency key gets 422.
     gets_error = (command.sink is not None or command.is_awaited) if is_workflow else bool(command.request)
-    if not (gets_error or _has_unique_id(update)) and original_input.plainly_differs(context.storage, row, command):
+    gets_error = gets_error or (command.sink is not None and used_keys.is_checked(context, command))
+    if not (gets_error or _has_unique_id(update)) and original_input.plainly_differs(context, row, command):
         why = f"{holder} has used its key, with other input; give different work different keys"
         unconsumed.record_call(context, row, command, _as_message(command), why)
 
@@ -294,8 +304,10 @@ def apply_attach(context: ApplyContext, command: c.Attach) -> None:
         return
     if update is not None and not command.adopts:
         owners.note_attach(context, update, command.sink.caller)
-    if update is None and command.follows_reset:
+    if command.follows_reset and (update is None or update.row.result_purged):
         gone_callees.report(context, command.sink)
+    elif update is not None and command.sink.caller in update.row.refused_callers:
+        context.respond(command.sink, value=None, failure=used_keys.OTHER_INPUT)
     elif update is None:
         context.respond(command.sink, value=None, failure=NOT_FOUND if command.wait or command.must_exist else None)
     elif command.wait or update.row.status is Status.COMPLETED:

@@ -38,7 +38,7 @@ def note_call(context: ApplyContext, holder: InvocationUpdate, call: c.Invoke) -
     if not has_failed(holder.row) or is_answered(call) or call.is_repeated:
         return
     may_get_422 = call.request and call.idempotency_key is not None
-    if not (may_get_422 and original_input.differs(context.storage, holder.row, call)):
+    if not (may_get_422 and original_input.differs_by_value(context.storage, holder.row, call)):
         record(context, holder)
 
 

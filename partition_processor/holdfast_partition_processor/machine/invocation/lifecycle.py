@@ -661,6 +661,8 @@ def finish(
         retention.keep_failure(context, update)
         row = update.row
     if (retention_ms := retention.retention_ms(row)) > 0:
+        if row.completion_retention_ms > row.journal_retention_ms:
+            retention.limit_result(context, update)
         large_reads.drop_values(context, update)
         if failure is not None and context.format >= RESET_FORMAT and any(row.by_id == s.caller for s in row.sinks):
             update.row = update.row.with_extras(has_failed_its_caller=row.by is InvokedBy.SERVICE)

@@ -12,6 +12,7 @@ from functools import lru_cache
 from holdfast_partition_processor.machine.journal.notification import completion_key
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import InvocationCompleted
+from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.features.stream import StreamPart, size_of
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import Event, TableReader
@@ -24,13 +25,17 @@ from holdfast_proto.names.identifiers import (
     invocation_id_bytes,
 )
 
+RESULT_GONE = Failure(
+    410, "the work with this key has succeeded, and its result was deleted when its journal_retention ended"
+)
+
 
 def result_of(storage: TableReader, row: Invocation) -> InvocationCompleted | None:
     """Return the invocation's result, or None if it has not completed."""
     if row.status is not Status.COMPLETED:
         return None
-    if row.failure is not None:
-        return InvocationCompleted(row.id, value=None, failure=row.failure)
+    if row.failure is not None or row.result_purged:
+        return InvocationCompleted(row.id, value=None, failure=row.failure or RESULT_GONE)
     return InvocationCompleted(row.id, result_value(storage, row), failure=None)
 
 

@@ -27,6 +27,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.release import (
     DECLARATIONS_FORMAT,
+    LASTING_KEYS_FORMAT,
     READINGS_FORMAT,
     UNLIMITED_UPDATES_FORMAT,
     size_failure,
@@ -140,6 +141,8 @@ def _refuse(context: ApplyContext, update: InvocationUpdate, failure: c.Failure)
     row = update.row
     if row.idempotency_key is not None:  # A request that has lost its leader must still find the row.
         kept_ms = max(row.journal_retention_ms, row.completion_retention_ms)
+        if context.format >= LASTING_KEYS_FORMAT:
+            kept_ms = retention.record_ms(row.completion_retention_ms, row.journal_retention_ms)
         update.row = replace(row, completion_retention_ms=0, journal_retention_ms=kept_ms)
     lifecycle.finish(context, update, value=None, failure=failure)
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from hashlib import blake2b
 
 from holdfast_partition_processor.machine.reset.recorded_run import Entry, RecordedRun, listed
 from holdfast_partition_processor.machine.retention import key_expiry
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS
-from holdfast_proto.features import events
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import CALLS
 from holdfast_proto.names.identifiers import decode_invocation_id
@@ -47,14 +44,13 @@ def _keyed(storage: t.TableReader, run: RecordedRun) -> Iterator[tuple[Entry, by
     for each in run.with_code(M.PUBLISH_EVENT, *CALLS):
         message, since_ms = each.message, each.frame.appended_ms
         if each.code == M.PUBLISH_EVENT and message.HasField("idempotency_key"):
-            names = "\0".join((message.event, message.key, message.idempotency_key))
-            subject, default_ms = blake2b(names.encode(), digest_size=16).digest(), events.IDEMPOTENCY_RETENTION_MS
+            subject = key_expiry.event_subject(message)
         elif each.code in CALLS and not run.was_refused(each) and run.finds_callee_again(each):
-            subject, default_ms = decode_invocation_id(run.callee_of(each)), DEFAULT_RETENTION_MS
+            subject = decode_invocation_id(run.callee_of(each))
             if each.code == M.ONE_WAY_CALL:
                 since_ms = max(since_ms, message.invoke_time)
             elif (result := run.result_of(each)) is not None:
                 since_ms = result.frame.appended_ms
         else:
             continue
-        yield each, subject, key_expiry.expiry_ms(storage, sub, subject, since_ms, default_ms)
+        yield each, subject, key_expiry.expiry_ms(storage, sub, subject, since_ms)

@@ -309,6 +309,7 @@ def _new_row(context: ApplyContext, row: Invocation, record: Reset, deployment: 
         was_sent=row.was_sent,
         started_for=row.started_for,
         is_shared=row.is_shared,
+        refused_callers=row.refused_callers,
         scratch=row.scratch,
         departed=row.departed if row.status is Status.PAUSED else (),
     )

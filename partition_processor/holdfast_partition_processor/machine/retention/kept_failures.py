@@ -49,14 +49,16 @@ def retention_ms(context: ApplyContext, row: Invocation) -> int:
     """Return the failure retention for an invocation that fails now."""
     if context.format < KEPT_FAILURES_FORMAT:
         return 0
-    bounds = _bounds(rules(context.storage), f"{row.target.service}/{row.target.handler}")
+    bounds = bounds_of(context.storage, row)
     kept_ms = _extended(row.journal_retention_ms, bounds.journal_ms)
     if row.target.type is HandlerType.WORKFLOW_RUN or (row.idempotency_key is not None and not row.is_refused_update):
         kept_ms = min(kept_ms, _extended(row.completion_retention_ms, bounds.completion_ms))
     return max(min(kept_ms, FAILURE_RETENTION_MS), 0)
 
 
-def _bounds(known: FailureRules, path: str) -> FailureBounds:
+def bounds_of(storage: t.TableReader, row: Invocation) -> FailureBounds:
+    """Return the rules for an invocation's handler."""
+    known, path = rules(storage), f"{row.target.service}/{row.target.handler}"
     position = bisect_left(known.handlers, path, key=itemgetter(0))
     return next((bounds for name, bounds in known.handlers[position : position + 1] if name == path), known.default)
 

@@ -1,4 +1,4 @@
-"""The input with which an idempotency key was first used, so that a repetition with another body can be refused.
+"""The input with which a key was first used, so that a repetition with another body can be refused.
 
 The key may outlive the journal's first entry, which a checkpoint replaces and a purge deletes. The row then keeps a
 digest of the body. Invocations without a key, and those whose journal lasts as long as their key, compute none.
@@ -6,6 +6,10 @@ digest of the body. Invocations without a key, and those whose journal lasts as 
 The order of dicts makes no difference. Two bodies are the same if they agree in their bytes, in the digest that a
 client has computed with sorted dicts, or as JSON with sorted members. The client's digest is the end of ``by_id``,
 which replicas of all releases store unchanged for as long as the key.
+
+Two bodies are also the same if only a release of their sender has made them differ. So from `COMPARED_CALLS_FORMAT` on,
+the row's digest is followed by the body's *gist*: its outline (see `outlines`) or, if a codec has encoded it, a mark
+and a digest of its sender's types. An encoded body can be compared only with another that has those types.
 """
 
 from __future__ import annotations
@@ -16,25 +20,60 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import INPUT_DIGEST_FORMAT
+from holdfast_partition_processor.model.cluster.release import COMPARED_CALLS_FORMAT, INPUT_DIGEST_FORMAT
 from holdfast_partition_processor.model.command import Invoke, InvokedBy
 from holdfast_partition_processor.model.ids import UUID_BYTES
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.events import CODED_AT_RANDOM, CODED_HEADER, EVENT_HEADER
 from holdfast_proto.journal.framing import CODEC_MARK, HEADER_BYTES
-from holdfast_proto.values.bodies import digest_of, sorted_json
+from holdfast_proto.values import outlines
+from holdfast_proto.values.bodies import DIGEST_BYTES, digest_of, sorted_json
+from holdfast_proto.values.declarations import Declaration, declaration_in, parse_declaration
+
+_OUTLINE, _ENCODED = b"o", b"e"
+"""The first byte of a gist."""
 
 
 def keep_digest(context: ApplyContext, update: InvocationUpdate) -> None:
     """Record the digest, because the journal's first entry is about to be deleted. The caller must save the row."""
-    if update.row.idempotency_key is not None and context.format >= INPUT_DIGEST_FORMAT:
+    if context.format >= COMPARED_CALLS_FORMAT:
+        if update.row.has_key and (first := _stored_input(context.storage, update.row)) is not None:
+            update.row = replace(update.row, input_digest=digest_of(sorted_json(_body(first))) + _gist(first))
+    elif update.row.idempotency_key is not None and context.format >= INPUT_DIGEST_FORMAT:
         body = _stored_body(context.storage, update.row)
         if body is not None:
             update.row = replace(update.row, input_digest=digest_of(body))
 
 
-def differs(storage: t.TableReader, row: Invocation, call: Invoke) -> bool:
+def differs_by_value(storage: t.TableReader, row: Invocation, call: Invoke) -> bool:
+    """Return whether ``call`` is known to have another value than the invocation was created with."""
+    if not _body_differs(storage, row, call):
+        return False
+    gist = row.input_digest[DIGEST_BYTES:] if row.input_digest else _gist(_stored_input(storage, row) or b"")
+    if not gist:
+        return True
+    if gist.startswith(_ENCODED) or _body(call.input).startswith(CODEC_MARK):
+        return gist == _gist(call.input)
+    return not outlines.repeats(gist.removeprefix(_OUTLINE), _body(call.input), _declaration(call.input))
+
+
+def _gist(input: bytes) -> bytes:
+    body, declaration = _body(input), _declaration(input)
+    if body.startswith(CODEC_MARK):
+        return _ENCODED + declaration.digest.encode()[:DIGEST_BYTES]
+    return _OUTLINE + outlines.outline_of(body, declaration)
+
+
+def _declaration(input: bytes) -> Declaration:
+    try:
+        entry = pb.InputCommandMessage.FromString(input)
+    except DecodeError:
+        return parse_declaration("")  # A log may hold any bytes.
+    return parse_declaration(declaration_in(entry), entry.shape)
+
+
+def _body_differs(storage: t.TableReader, row: Invocation, call: Invoke) -> bool:
     """Return whether ``call`` is known to have another body than the invocation was created with."""
     if _is_incomparable(call.input):
         return False
@@ -42,16 +81,17 @@ def differs(storage: t.TableReader, row: Invocation, call: Invoke) -> bool:
     first = None if row.input_digest else _stored_body(storage, row)
     if first == body or (first is None and not row.input_digest):
         return False
-    known = {row.input_digest or digest_of(first or b""), _sorted_digest(row)} - {b""}
+    known = {row.input_digest[:DIGEST_BYTES] or digest_of(first or b""), _sorted_digest(row)} - {b""}
     if digest_of(body) in known or _sorted_digest(call) in known:
         return False
     in_order = sorted_json(body)
     return digest_of(in_order) not in known and (first is None or sorted_json(first) != in_order)
 
 
-def plainly_differs(storage: t.TableReader, row: Invocation, call: Invoke) -> bool:
-    """Like `differs`, for a sender that can't be asked whether its codec encodes equal values differently."""
-    return not _body(call.input).startswith(CODEC_MARK) and differs(storage, row, call)
+def plainly_differs(context: ApplyContext, row: Invocation, call: Invoke) -> bool:
+    """Like `differs_by_value`, for a sender that can't be asked whether its codec encodes equal values differently."""
+    differs = differs_by_value if context.format >= COMPARED_CALLS_FORMAT else _body_differs
+    return not _body(call.input).startswith(CODEC_MARK) and differs(context.storage, row, call)
 
 
 def is_same_value(storage: t.TableReader, row: Invocation, call: Invoke) -> bool:
@@ -82,8 +122,13 @@ def _is_incomparable(input: bytes) -> bool:
 
 
 def _stored_body(storage: t.TableReader, row: Invocation) -> bytes | None:
+    first = _stored_input(storage, row)
+    return None if first is None else _body(first)
+
+
+def _stored_input(storage: t.TableReader, row: Invocation) -> bytes | None:
     frame = None if row.checkpoints else storage.get(t.JOURNAL, t.sortable_id(row.id), t.number_key(0))
-    return None if frame is None else _body(frame.raw[HEADER_BYTES:])
+    return None if frame is None else frame.raw[HEADER_BYTES:]
 
 
 def _body(input: bytes) -> bytes:

@@ -14,6 +14,9 @@ The result is read from the journal's Output frame. It is copied to OUTPUT only 
 
 The stream has a retention of its own, so that readers can reach its end. The result remains for that long too.
 
+A key outlasts its result if a handler sets only a shorter journal retention. The row then has a *result retention*,
+after which the result and a workflow's state are deleted, and a call with the key gets `RESULT_GONE`.
+
 A failed invocation may also have a failure retention (`kept_failures`). Its row and its journal remain for that long,
 and a workflow's state is set aside (`kept_state`). Its key becomes free as usual.
 """
@@ -40,14 +43,20 @@ from holdfast_partition_processor.machine.retention import (
     scratch,
 )
 from holdfast_partition_processor.model import tables as t
-from holdfast_partition_processor.model.cluster.release import RESULT_IN_JOURNAL_FORMAT, STABLE_REFERENCES_FORMAT
-from holdfast_partition_processor.model.command import HandlerType
+from holdfast_partition_processor.model.cluster.release import (
+    LASTING_KEYS_FORMAT,
+    RESULT_IN_JOURNAL_FORMAT,
+    STABLE_REFERENCES_FORMAT,
+)
+from holdfast_partition_processor.model.command import Failure, HandlerType
+from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.operations.failed_work import DropFailures
+from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, DropFailures
 from holdfast_partition_processor.model.tables import TimerKind
 
 DROPPED_AT_ONCE = 200
 """The most failures that one command stops keeping."""
+ERROR_GONE = "the work with this key has failed, and its error was deleted when its journal_retention ended"
 _WORKFLOW_RUN, _PURGE = HandlerType.WORKFLOW_RUN, TimerKind.PURGE  # Enum members are slow to read.
 
 
@@ -71,6 +80,20 @@ def keep_failure(context: ApplyContext, update: InvocationUpdate) -> None:
         shortest_ms = min(shortest_ms, row.completion_retention_ms)
     if (kept_ms := kept_failures.retention_ms(context, row)) > max(shortest_ms, 0):
         update.row = row.with_extras(failure_retention_ms=kept_ms)
+
+
+def limit_result(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Give an invocation that ends now its result retention, if its handler has one that is shorter than its key's."""
+    row = update.row
+    if context.format >= LASTING_KEYS_FORMAT and (limit_ms := kept_failures.bounds_of(context.storage, row).result_ms):
+        kept_ms = max(limit_ms, retention_ms(replace(row, completion_retention_ms=0)))
+        if kept_ms < row.completion_retention_ms:
+            update.row = row.with_extras(result_retention_ms=kept_ms)
+
+
+def _result_ms(row: Invocation) -> int:
+    """Return how long the result, and a workflow's state, are kept for callers."""
+    return (row.extras is not None and row.extras.result_retention_ms) or row.completion_retention_ms
 
 
 def retain(context: ApplyContext, update: InvocationUpdate, value: bytes | None, longest_ms: int) -> None:
@@ -97,12 +120,22 @@ def _set_timers(context: ApplyContext, update: InvocationUpdate, longest_ms: int
             context.set_timer(journal_due_ms(row), t.timer(TimerKind.PURGE_JOURNAL, row.id))
     if row.stream is not None and row.stream.kept_ms < longest_ms and not row.stream.purged:
         context.set_timer(_stream_due_ms(row), t.timer(TimerKind.PURGE_STREAM, row.id))
-    if not is_workflow(row) or row.object_purged:
+    if not _has_object_timer(row) or row.object_purged:
         return
     if row.completion_retention_ms <= 0:
         purge_object(context, update)
-    elif row.completion_retention_ms < longest_ms:
-        context.set_timer(completion_due_ms(row), t.timer(TimerKind.PURGE_OBJECT, row.id))
+    elif _result_ms(row) < longest_ms:
+        context.set_timer(result_due_ms(row), t.timer(TimerKind.PURGE_OBJECT, row.id))
+
+
+def _has_object_timer(row: Invocation) -> bool:
+    """Return whether the invocation has something that `purge_object` deletes."""
+    return row.target.type is _WORKFLOW_RUN or (row.extras is not None and row.extras.result_retention_ms > 0)
+
+
+def record_ms(completion_ms: int, journal_ms: int) -> int:
+    """Return the journal retention of a row that only stands for a call. It need not last as long as the call's key."""
+    return max(min(completion_ms, DEFAULT_RETENTION_MS), journal_ms)
 
 
 def is_workflow(row: Invocation) -> bool:
@@ -129,6 +162,11 @@ def may_be_called_again(row: Invocation) -> bool:
 def completion_due_ms(row: Invocation) -> int:
     """Return the time at which the completion retention ends."""
     return t.clamp_time(row.completed_ms + max(row.completion_retention_ms, 0))
+
+
+def result_due_ms(row: Invocation) -> int:
+    """Return the time until which a call with the same key gets the result."""
+    return t.clamp_time(row.completed_ms + max(_result_ms(row), 0))
 
 
 def journal_due_ms(row: Invocation) -> int:
@@ -172,12 +210,28 @@ def purge_stream(context: ApplyContext, update: InvocationUpdate) -> None:
 
 
 def purge_object(context: ApplyContext, update: InvocationUpdate) -> None:
-    """Delete a workflow's state and promises, when its completion retention ends."""
+    """Delete a workflow's state and promises when `result_due_ms` has come, and a result that its key outlasts."""
     row = update.row
     if row.failure_retention_ms > row.completion_retention_ms and not row.journal_purged:
         kept_state.keep(context, update)
-    _delete_object(context, update)
+    if is_workflow(row):
+        _delete_object(context, update)
+    if row.result_retention_ms:
+        _purge_result(context, update)
     _save(context, update, object_purged=True)
+
+
+def _purge_result(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Leave only the key, and whether its work has succeeded. The caller saves the row."""
+    if not update.row.journal_purged:
+        purge_journal(context, update)
+    context.storage.delete_group(t.OUTPUT, update.sub)
+    row, failure = update.row, update.row.failure
+    if row.attributes:
+        remove_from_index(context, row)
+    if failure is not None and failure not in (CANCELLED, KILLED) and row.membership is None:
+        failure = Failure(failure.code, ERROR_GONE)
+    update.row = replace(row, failure=failure, last_failure=None, attributes=()).with_extras(result_purged=True)
 
 
 def _delete_object(context: ApplyContext, update: InvocationUpdate) -> None:
@@ -209,12 +263,14 @@ def drop_failures(context: ApplyContext, timer_id: bytes) -> None:
 
 
 def apply_drop_failures(context: ApplyContext, command: DropFailures) -> None:
-    """Delete the oldest failures. Those within their ordinary retentions would free nothing, and lose nothing."""
+    """Delete the oldest failures, but not their keys. Those within their ordinary retentions lose nothing."""
     for update in _oldest_failures(context):
         if kept_failures.total_bytes(context.storage) <= command.bytes_max:
             return
-        if _is_kept_only_as_failure(update.row, context.now_ms):
-            purge(context, update)
+        row = update.row
+        is_past_journal = row.completed_ms + row.journal_retention_ms <= context.now_ms
+        if _is_kept_only_as_failure(row, context.now_ms) or (is_past_journal and context.format >= LASTING_KEYS_FORMAT):
+            _drop_failure(context, update)
 
 
 def _oldest_failures(context: ApplyContext) -> Iterator[InvocationUpdate]:
@@ -259,8 +315,8 @@ def _drop_earlier_timers(context: ApplyContext, row: Invocation, longest_ms: int
         context.drop_timer(journal_due_ms(row), t.timer(TimerKind.PURGE_JOURNAL, row.id))
     if row.stream is not None and row.stream.kept_ms < longest_ms:
         context.drop_timer(_stream_due_ms(row), t.timer(TimerKind.PURGE_STREAM, row.id))
-    if is_workflow(row) and 0 < row.completion_retention_ms < longest_ms:
-        context.drop_timer(completion_due_ms(row), t.timer(TimerKind.PURGE_OBJECT, row.id))
+    if _has_object_timer(row) and 0 < _result_ms(row) < longest_ms:
+        context.drop_timer(result_due_ms(row), t.timer(TimerKind.PURGE_OBJECT, row.id))
 
 
 def remove(context: ApplyContext, update: InvocationUpdate) -> None:

@@ -14,6 +14,7 @@ from holdfast_partition_processor.machine.ending import endings
 from holdfast_partition_processor.machine.invocation import lifecycle
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal.notification import failure_of
+from holdfast_partition_processor.machine.retention import retention
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
@@ -45,7 +46,7 @@ def await_result(context: ApplyContext, update: InvocationUpdate, stand_in: Stan
     row = update.row
     target = row.target if row.target.key is None else replace(row.target, type=c.HandlerType.WORKFLOW_SHARED)
     forwarded = replace(stand_in, phase=Phase.FORWARDED, forwarded_to=call.id)
-    kept_ms = max(call.completion_retention_ms, call.journal_retention_ms)
+    kept_ms = retention.record_ms(call.completion_retention_ms, call.journal_retention_ms)
     row = replace(row, target=target, flow=None, signals=0, journal_retention_ms=kept_ms)
     update.row = row.with_extras(stand_in=forwarded)
     update.save(context, Status.SUSPENDED)

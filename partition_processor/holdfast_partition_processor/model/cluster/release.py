@@ -257,12 +257,18 @@ AWAITED_SIGNALS_FORMAT = 8
 """From this format on, a row keeps the signals that a lost attempt was waiting for, for the check of a move."""
 DROPPED_STARTS_FORMAT = 8
 """From this format on, a row records that its key has dropped a start; see `machine.invocation.dropped_starts`."""
+LASTING_KEYS_FORMAT = 8
+"""From this format on, keys last 30 days by default, may outlast their results, and late repeats are listed."""
+COMPARED_CALLS_FORMAT = 8
+"""From this format on, inputs are compared by value, and a handler is refused a used key; see `used_keys`."""
 
 SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""
 WAITING_CHANGES = (
     "A call or a send to code that is not deployed is recorded, and waits for that code.",
     "An outbox row for code that is not deployed waits in the cluster, and holds up only the rows for its key.",
+    "Workflow keys and idempotency keys last 30 days by default, instead of a day.",
+    "A handler's call with a used idempotency key and other input fails with 422.",
     "An event wakes more than 1,000 waiters, and more than 1,000 events of one name and key are kept.",
     "An invocation may have more than 100 open waits for one name and key of an event.",
     "More than 1,000 updates may wait for one workflow.",
@@ -314,6 +320,8 @@ def required_format(command: c.Command) -> int:
             return LEFT_THREADS_FORMAT
         case c.GatheringVerdict(ending=ending) if ending:
             return ENDINGS_FORMAT
+        case SetFailureRules(rules=rules) if rules.describes_keys:
+            return LASTING_KEYS_FORMAT
         case c.KeepHold(passed=passed) if passed:
             return LONG_CHAINS_FORMAT
     return max(COMMAND_FORMATS[type(command)], c.PEER_FORMAT_MIN)

@@ -1,4 +1,4 @@
-"""How long failed work is kept, and the commands and rows for that; see `machine.retention.kept_failures`."""
+"""How long keys and failed work are kept, and the commands and rows for that; see `machine.retention`."""
 
 from __future__ import annotations
 
@@ -6,18 +6,27 @@ from enum import StrEnum
 
 import msgspec
 
+from holdfast_proto.features import events
+
 DEFAULT_RETENTION_MS = 86_400_000
-"""Each retention of an invocation, unless code, an operator or the node's configuration sets another.
-`apply` compares retentions with it, so another value needs a new data format."""
+"""A journal's retention, unless code, an operator or the node's configuration sets another. Before format 8, also a
+key's. `apply` compares retentions with it, so another value needs a new data format."""
+KEY_RETENTION_MS = events.RETENTION_MS
+"""The default retention of a workflow key or an idempotency key. Payment providers repeat a webhook for days."""
 FAILURE_RETENTION_MS = 30 * 86_400_000
 """How long failed work is kept, unless such a setting is shorter. It covers a weekend, a holiday and a monthly run."""
 
 
 class FailureBounds(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How far a handler's default retentions may be extended when it fails, given its settings and their caps."""
+    """What a row's retentions don't show about a handler's settings, since a default may also have been set.
+
+    The first two say how far its default retentions may be extended when it fails.
+    """
 
     journal_ms: int = FAILURE_RETENTION_MS
     completion_ms: int = FAILURE_RETENTION_MS  # Applies only to workflows, and to calls with an idempotency key.
+    result_ms: int = 0  # If set, a key that lasts longer loses its result and its workflow's state after this time.
+    is_key_retention_set: bool = False  # If so, late repeats are expected.
 
 
 class FailureRules(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -25,6 +34,11 @@ class FailureRules(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     default: FailureBounds = FailureBounds()
     handlers: tuple[tuple[str, FailureBounds], ...] = ()  # Those that differ, sorted by ``service/handler``.
+
+    @property
+    def describes_keys(self) -> bool:
+        """Whether it uses the fields that format 8 has added."""
+        return any(each.result_ms or each.is_key_retention_set for _, each in (("", self.default), *self.handlers))
 
 
 class SetFailureRules(msgspec.Struct, frozen=True, array_like=True, tag=150):

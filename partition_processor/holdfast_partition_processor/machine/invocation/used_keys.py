@@ -1,0 +1,50 @@
+"""What a call learns when its key is in use, so that it is not taken for a repeat if it may be other work.
+
+A handler's call with other input fails with 422, like a client's, which its leader refuses. A handler's send has no
+result to fail, so it is listed as unconsumed, and its sender gets the 422 if it asks for the result. For that, the row
+of the key's holder lists the callers that it has refused.
+"""
+
+from __future__ import annotations
+
+from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
+from holdfast_partition_processor.machine.retention import original_input
+from holdfast_partition_processor.model import command as c
+from holdfast_partition_processor.model.cluster.release import COMPARED_CALLS_FORMAT
+from holdfast_partition_processor.model.invocation import Invocation
+
+OTHER_INPUT = c.Failure(422, "this idempotency key was used before, with other input; nothing was started")
+REFUSED_CALLERS_MAX = 256
+"""The latest refused callers that a row lists. Each costs 26 bytes whenever the row is written."""
+
+
+def is_checked(context: ApplyContext, call: c.Invoke) -> bool:
+    """Return whether `refuse_other_input` applies to a call."""
+    is_from_handler = call.by is c.InvokedBy.SERVICE and call.idempotency_key is not None
+    return is_from_handler and context.format >= COMPARED_CALLS_FORMAT
+
+
+def refuse_other_input(context: ApplyContext, holder: InvocationUpdate, call: c.Invoke) -> bool:
+    """Refuse a handler's call or send if ``holder`` has used its key with other input. Return whether it is refused."""
+    if not is_checked(context, call):
+        return False
+    differs = original_input.plainly_differs(context, holder.row, call)
+    others = tuple(each for each in holder.row.refused_callers if each != call.by_id)
+    refused = (*others, call.by_id)[-REFUSED_CALLERS_MAX:] if differs else others
+    if refused != holder.row.refused_callers:
+        holder.row = holder.row.with_extras(refused_callers=refused)
+        context.storage.put_invocation(holder.sub, holder.row)
+    if differs and call.sink is not None:
+        context.respond(call.sink, value=None, failure=OTHER_INPUT)
+    return differs
+
+
+def is_own_callee(holder: Invocation, call: c.Invoke) -> bool:
+    """Return whether the call that a reset repeats has started ``holder``. A refused one has not."""
+    return holder.by_id == call.by_id and call.by_id not in holder.refused_callers
+
+
+def lacks_result(holder: InvocationUpdate | None, call: c.Invoke) -> bool:
+    """Return whether a call waits for a result that is no longer kept."""
+    return holder is not None and holder.row.result_purged and call.sink is not None

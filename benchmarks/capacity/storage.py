@@ -1,11 +1,12 @@
 """Measures what finished invocations keep on a node's disk, and what it costs to purge them.
 
-    python benchmarks/capacity/storage.py [--json] [--runs N] [--only disk|cpu] [--python PATH]
+    python benchmarks/capacity/storage.py [--json] [--runs N] [--only disk|keys|cpu] [--python PATH]
 
 Starts a node and the app of `peers.py`, with fdatasync on:
 
 WORKLOAD  the pages that the tables use for each finished run of a workload of `peers.py`, with the calls that it makes
 copies    the pages that one workflow adds, as a multiple of the random value that it passes to a call and returns
+key of W  the pages that stay for each run of a workload after its journal has expired: the key and the result
 run       the node's CPU for each checkout
 purge     the node's CPU for each checkout when their retention ends, on a node that does nothing else
 
@@ -41,13 +42,16 @@ from holdfast_cluster.programs.bench.load import InFlight
 MEASURED = PROGRAMS | WORKLOADS | OVER_HTTP
 SECONDS_MAX = 600.0
 DAY_SECONDS = 86_400
+JOURNAL_SECONDS = 5
 WRITE_BACK_SECONDS = 3.0
 """The time within which applied changes are in the file."""
 
 
 @contextmanager
-def node(directory: Path, python: Path, retention_seconds: int) -> Iterator[Cluster]:
-    settings = [f"services.{name}_retention={retention_seconds}s" for name in ("journal", "workflow_completion")]
+def node(directory: Path, python: Path, retention_seconds: int, key_seconds: int = 0) -> Iterator[Cluster]:
+    seconds = {"journal": retention_seconds, "workflow_completion": key_seconds or retention_seconds}
+    seconds |= {"idempotency": key_seconds} if key_seconds else {}
+    settings = [f"services.{name}_retention={each}s" for name, each in seconds.items()]
     settings.append("tables.checkpoint_interval=2s")  # The sizes are read from the files.
     directory.mkdir(parents=True)
     cluster = Cluster(directory, [Machine(program=(str(python.with_name("holdfast")),))], settings=settings)
@@ -127,21 +131,36 @@ def disk(directory: Path, python: Path, count: int, megabytes: float) -> Iterato
         yield Row("copies", 1, round((used - before) / len(value), 2), "times the value", "2")
 
 
+def keys(directory: Path, python: Path, count: int) -> Iterator[Row]:
+    """Journals expire after a few seconds here, so the rows shrink soon after they are written, as after a day."""
+    with node(directory, python, JOURNAL_SECONDS, key_seconds=30 * DAY_SECONDS) as cluster:
+        before, invocations = table_sizes(cluster)
+        for name in ("idempotent", "checkout"):
+            asyncio.run(run(cluster.ports[0], name, count))
+            time.sleep(JOURNAL_SECONDS + WRITE_BACK_SECONDS)
+            used, invocations = written_sizes(cluster, invocations + count)
+            yield Row(f"key of {name}", count, round((used - before) / count / 1e3, 2), "kB")
+            before = used
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="one JSON object per row on standard output")
     parser.add_argument("--runs", type=int, default=10_000, metavar="N", help="of each workload (10,000)")
-    parser.add_argument("--only", choices=("disk", "cpu"), help="measure only bytes, or only times")
+    parser.add_argument("--only", choices=("disk", "keys", "cpu"), help="measure only this")
     parser.add_argument("--retention", type=int, default=40, metavar="SECONDS", help="longer than all runs take (40)")
     parser.add_argument("--megabytes", type=float, default=10, metavar="N", help="the size of the value (10)")
     parser.add_argument("--python", type=Path, default=Path(sys.executable), help="of the environment to measure")
     options = parser.parse_args()
     python = options.python.absolute()
     with work_directory("storage") as directory:
-        if options.only != "cpu":
+        if options.only in (None, "disk"):
             for row in disk(directory / "disk", python, options.runs, options.megabytes):
                 row.show(options.json)
-        if options.only != "disk":
+        if options.only in (None, "keys"):
+            for row in keys(directory / "keys", python, options.runs):
+                row.show(options.json)
+        if options.only in (None, "cpu"):
             for row in cpu(directory / "cpu", python, options.runs, options.retention):
                 row.show(options.json)
 

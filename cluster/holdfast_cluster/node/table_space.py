@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from holdfast_log.node.space import ConsumerSpace, Space
 from holdfast_partition_processor.tables.store import LmdbStore
 
@@ -17,6 +19,10 @@ class TableSpace:
     def _use(self) -> ConsumerSpace:
         stores = self.stores.values()
         return ConsumerSpace(sum(each.pending_bytes for each in stores), sum(each.unused_bytes for each in stores))
+
+    def table_bytes(self) -> Counter[str]:
+        """Return the size of each table in all files, as of the last check of the volume."""
+        return sum((Counter(each.table_bytes) for each in self.stores.values()), Counter())
 
     def _compact_one(self, free_bytes: int) -> None:
         """Compact one file at a time: together the copies might not fit, and each makes room for the next."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 
 import pytest
@@ -10,6 +11,8 @@ from holdfast_cluster.core.troubles import space_forecast
 from holdfast_cluster.core.troubles.space_forecast import SpaceForecast
 from holdfast_cluster.node.troubles.filling_disk import CHECKS_PER_SAMPLE, FillingDisk
 from holdfast_log.node.space import SpaceReading
+from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.tables.chunked_table import chunks_of
 from holdfast_proto import admin_pb2 as pb
 from tests.log.cluster import Cluster
 
@@ -67,6 +70,28 @@ def test_a_node_reports_growing_files_but_not_growing_segments() -> None:
 
     assert troubles(segments_share=0) == [pb.Trouble.DISK_FILLING]
     assert troubles(segments_share=1) == []
+
+
+@pytest.mark.parametrize(
+    ("shares", "named"),
+    [
+        ({"invocations": 6, "timers": 1, chunks_of(t.JOURNAL).name: 3}, "(journal_retention)"),
+        ({"invocations": 8, "timers": 2}, "(idempotency_retention, workflow_completion_retention)"),
+        ({"invocations": 2, "events_kept": 8}, "Event)"),
+        ({"invocations": 2, "state": 8}, "ttl)"),
+        ({"invocations": 1}, "minutes"),
+    ],
+    ids=["journals", "keys", "events", "state", "other files"],
+)
+def test_the_warning_names_the_retention_of_what_grows(shares: dict[str, int], named: str) -> None:
+    log = Cluster(["a"]).nodes["a"].log
+    filling, sizes = FillingDisk(log), Counter({"journal_values": 50 * GB})
+    filling.table_bytes = lambda: sizes
+    for check in range(70 * CHECKS_PER_SAMPLE):
+        sizes.update({name: share * GB // 2_000 for name, share in shares.items()})
+        log.space.on_check(SpaceReading(99 * GB, 0, GB, 9 * GB - check * GB // 200, 0, 0))
+    [trouble] = filling.find()
+    assert trouble.reason.endswith(named)
 
 
 @pytest.mark.parametrize(

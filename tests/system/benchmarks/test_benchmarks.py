@@ -95,6 +95,12 @@ def test_storage_prints_the_disk_for_each_run() -> None:
     assert round(values["copies"]) == 2
 
 
+def test_storage_prints_the_disk_for_each_key() -> None:
+    values = {row["what"]: row["value"] for row in run_benchmark("capacity/storage --only keys --runs 300")[0]}
+    assert list(values) == ["key of idempotent", "key of checkout"]
+    assert all(0 < each < 3 for each in values.values())
+
+
 def test_long_queue_prints_memory_and_the_cpu_of_a_restart() -> None:
     values = {row["what"]: row["value"] for row in run_benchmark("capacity/long_queue --jobs 3000")[0]}
     assert min(values["memory with the queue"], values["CPU of a restart"]) > 0

@@ -4,7 +4,7 @@ A straight line through recent readings would raise false alarms. Three rules pr
 
 * Snapshots and other copies come and go, so each part of a trend is represented by its *highest* room.
 * A burst or an import ends, so the rate is that of the part in which the room fell *least*.
-* A young cluster, like any new load, grows for a day until retention begins to purge. So only a trend that has
+* A young cluster, like any new load, grows for a day until its journals begin to expire. So only a trend that has
   outlasted that is extended by a whole day.
 """
 
@@ -41,6 +41,8 @@ class SpaceForecast:
     def __init__(self) -> None:
         self.seconds_left: float | None = None
         """The time until the room is used up, if a trend predicts that."""
+        self.part_seconds = 0
+        """The length of that trend's parts."""
         longest_seconds = max(trend.parts * trend.part_seconds for trend in TRENDS)
         self._rooms: deque[int] = deque(maxlen=int(longest_seconds / SAMPLE_SECONDS))
 
@@ -48,8 +50,12 @@ class SpaceForecast:
         """Add a reading. Call this every SAMPLE_SECONDS."""
         self._rooms.append(room_bytes)
         rooms, factor = list(self._rooms), 1 if self.seconds_left is None else WITHDRAWAL_FACTOR
-        predicted = [(_seconds_left(rooms, trend), factor * trend.reach_seconds) for trend in TRENDS]
-        self.seconds_left = min((left for left, reach in predicted if left is not None and left <= reach), default=None)
+        predicted = [
+            (left, trend.part_seconds)
+            for trend in TRENDS
+            if (left := _seconds_left(rooms, trend)) is not None and left <= factor * trend.reach_seconds
+        ]
+        self.seconds_left, self.part_seconds = min(predicted) if predicted else (None, 0)
 
 
 def _seconds_left(rooms: list[int], trend: Trend) -> float | None:

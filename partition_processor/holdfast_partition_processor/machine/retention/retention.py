@@ -231,7 +231,9 @@ def _purge_result(context: ApplyContext, update: InvocationUpdate) -> None:
         remove_from_index(context, row)
     if failure is not None and failure not in (CANCELLED, KILLED) and row.membership is None:
         failure = Failure(failure.code, ERROR_GONE)
-    update.row = replace(row, failure=failure, last_failure=None, attributes=()).with_extras(result_purged=True)
+    scratch.release(context, row)
+    row = replace(row, failure=failure, last_failure=None, attributes=())
+    update.row = row.with_extras(result_purged=True, scratch="")
 
 
 def _delete_object(context: ApplyContext, update: InvocationUpdate) -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from holdfast import Context, Event, IngressError, Service
+from holdfast import Context, Event, IngressError, Service, TerminalError
 from holdfast._values.order import sorting_dicts
 from holdfast.testing import Engine
 from holdfast_cluster.core.ingress.grpc_api import GrpcIngress
@@ -116,23 +116,24 @@ async def test_handlers_and_clients_match_each_other_without_an_unconsumed_messa
         assert await engine.call(relay, FIRST) == await engine.call(relay, REORDERED) == ["zoe", "al", "mo"]
         assert await engine.call(bidders, REORDERED, idempotency_key="k") == ["zoe", "al", "mo"]
         assert await unconsumed(engine) == []
-        await engine.call(relay, OTHER)
-        assert [kind for kind, *_ in await unconsumed(engine)] == ["call"]
+        with pytest.raises(TerminalError, match="with other input"):
+            await engine.call(relay, OTHER)
 
 
 @pytest.mark.parametrize(
     ("body", "matches"),
     [
         (b'{"bids": {"a": 1, "b": 2}, "lot": "x"}', True),
-        (b'{"lot":"x","bids":{"b":2.0,"a":1}}', False),
+        (b'{"lot":"x","bids":{"b":2.0,"a":1}}', True),
+        (b'{"lot":"x","bids":{"b":2.00000000000000000001,"a":1}}', False),
         (b'{"lot":"x","bids":{"b":2,"a":true}}', False),
         (b'{"lot":"x","bids":{"b":2,"a":1}', False),
         (b'{"lot":"\xff"}', False),
         (b'{"a":' * 100_000, False),
     ],
-    ids=["reordered", "float", "boolean", "truncated", "not-utf-8", "deep"],
+    ids=["reordered", "float", "fraction", "boolean", "truncated", "not-utf-8", "deep"],
 )
-async def test_json_from_any_caller_may_differ_only_in_order_and_blanks(body, matches):
+async def test_json_from_any_caller_may_differ_only_in_its_notation(body, matches):
     async with Engine([auctions]) as engine:
         keyed = engine.options(idempotency_key="k", headers={"content-type": "application/json"})
         await keyed.call_by_name("auctions", "bidders", b'{"lot":"x","bids":{"b":2,"a":1}}')

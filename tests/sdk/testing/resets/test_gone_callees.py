@@ -18,7 +18,7 @@ class Shop:
     def __init__(self, how: str) -> None:
         self.ledger: list[str] = []
         self.is_fixed = True
-        bank, orders = Service("bank"), Workflow("orders")
+        bank, orders = Service("bank", idempotency_retention="1d"), Workflow("orders")
         self.services = [bank, orders]
 
         def ship() -> None:

@@ -1,0 +1,231 @@
+"""A key names one piece of work for 30 days, and a repeat never gets the result of other work."""
+
+from __future__ import annotations
+
+from dataclasses import field, make_dataclass
+from typing import Any
+
+import pytest
+
+from holdfast import Context, Event, IngressError, Service, TerminalError, Workflow, WorkflowContext
+from holdfast.testing import Engine
+from holdfast_partition_processor.model import tables as t
+from tests.sdk.testing.scrambled_codec import SECRET, Scrambled
+from tests.sdk.testing.step_tools import detail_of, unconsumed
+
+
+class Bank:
+    def __init__(self, **options: Any) -> None:
+        self.paid: list[int] = []
+        bank, office = Service("bank", **options), Service("office")
+        orders = Workflow("orders", **{name: each for name, each in options.items() if "idempotency" not in name})
+        self.services = [bank, office, orders]
+
+        async def pay(ctx: Context, cents: int) -> str:
+            await ctx.run(lambda: self.paid.append(cents), name="pay")
+            if cents < 0:
+                raise TerminalError(SECRET, code=402)
+            return SECRET
+
+        @orders.main
+        async def place(ctx: WorkflowContext, cents: int) -> str:
+            ctx.set("card", SECRET)
+            ctx.set_attributes(card=SECRET)
+            return await pay(ctx, cents)
+
+        @office.handler
+        async def settle(ctx: Context, how: str, amounts: list[int]) -> str:
+            await ctx.run(lambda: None, name="begin")
+            keyed, result = ctx.options(idempotency_key="k"), ""
+            for cents in amounts:
+                if how == "call":
+                    result = await keyed.call(self.pay, cents)
+                else:
+                    sent = keyed.send(self.pay, cents)
+            return result or await ctx.attach(sent)
+
+        self.pay, self.place, self.settle = bank.handler(pay), place, settle
+
+
+async def code_of(request: Any) -> int:
+    with pytest.raises((TerminalError, IngressError)) as error:
+        await request
+    return int(error.value.code)
+
+
+def rows_with(engine: Engine, text: str) -> list[str]:
+    """Return the tables of invocations and workflows that hold a text."""
+    storage = engine._driver.node.storage
+    tables = (t.INVOCATIONS, t.JOURNAL, t.OUTPUT, t.STATE, t.ATTRIBUTES)
+    rows = ((each, group) for each in tables for group in {b"", *storage.scan_groups(each, b"")})
+    return [each.name for each, group in rows if text in repr((group, list(storage.scan(each, group))))]
+
+
+async def test_keys_last_30_days_and_journals_one() -> None:
+    bank = Bank()
+    async with Engine(bank.services) as engine:
+
+        async def request_both() -> str:
+            assert await engine.call(bank.pay, 1, idempotency_key="k") == SECRET
+            order = await engine.send(bank.place["o"], 2)
+            assert await order.result() == SECRET
+            return str(order.id)
+
+        order_id = await request_both()
+        await engine.advance("29d")
+        await request_both()
+        assert bank.paid == [1, 2]
+        assert not detail_of(engine, order_id).journal
+        assert "state" in rows_with(engine, SECRET)
+        await engine.advance("2d")
+        await request_both()
+        assert bank.paid == [1, 2, 1, 2]
+
+
+async def test_an_event_and_its_idempotency_key_last_30_days() -> None:
+    paid, shop = Event("paid", int), Service("shop")
+
+    @shop.handler
+    async def ship(ctx: Context) -> int:
+        await ctx.sleep("29d")
+        return await ctx.wait_for(paid["o"], timeout="1m")
+
+    async with Engine([shop]) as engine:
+        shipping = await engine.send(ship)
+        await engine.publish(paid["o"], 5, idempotency_key="k")
+        assert await shipping.result() == 5
+        assert (await engine.publish(paid["o"], 5, idempotency_key="k")).previously_accepted
+        await engine.advance("2d")
+        assert not (await engine.publish(paid["o"], 5, idempotency_key="k")).previously_accepted
+
+
+@pytest.mark.parametrize(("journal", "days"), [(0, 1), ("1h", 1), ("1d", 1), ("7d", 7)])
+async def test_a_shorter_journal_retention_leaves_only_the_key(journal: Any, days: int) -> None:
+    bank = Bank(journal_retention=journal)
+    async with Engine(bank.services) as engine:
+        await engine.call(bank.pay, 1, idempotency_key="k")
+        await engine.call(bank.place["o"], 2)
+        assert await code_of(engine.call(bank.pay, -3, idempotency_key="failed")) == 402
+        await engine.advance(f"{24 * days - 1}h")
+        assert await engine.call(bank.pay, 1, idempotency_key="k") == SECRET
+        assert "state" in rows_with(engine, SECRET)
+        await engine.advance("2h")
+        assert rows_with(engine, SECRET) == []
+        assert await code_of(engine.call(bank.pay, 1, idempotency_key="k")) == 410
+        assert await code_of(engine.call(bank.settle, "call", [1])) == 410
+        assert await code_of(engine.call(bank.pay, 9, idempotency_key="k")) == 422
+        assert await code_of(engine.call(bank.pay, -3, idempotency_key="failed")) == 402
+        order = await engine.send(bank.place["o"], 2)
+        assert await code_of(order.result()) == 410
+        assert (await engine.invocation(order.id).status()).status == "succeeded"
+        assert bank.paid == [1, 2, -3]
+        await engine.advance("31d")
+        assert not list(engine._driver.node.storage.scan(t.INVOCATIONS, b""))
+
+
+async def test_a_key_retention_that_is_set_keeps_the_result() -> None:
+    bank = Bank(journal_retention="1h", idempotency_retention="30d")
+    async with Engine(bank.services) as engine:
+        await engine.call(bank.pay, 1, idempotency_key="k")
+        await engine.advance("29d")
+        assert await engine.call(bank.pay, 1, idempotency_key="k") == SECRET
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+@pytest.mark.parametrize("how", ["call", "send"])
+async def test_a_handler_gets_422_for_other_input(how: str, later: str) -> None:
+    bank = Bank()
+    async with Engine(bank.services) as engine:
+        await engine.call(bank.settle, how, [500])
+        await engine.advance(later)
+        assert await code_of(engine.call(bank.settle, how, [9500])) == 422
+        assert await engine.call(bank.settle, how, [500]) == SECRET
+        assert await unconsumed(engine) == [("call", "k", 9500)] * (how == "send")
+        assert bank.paid == [500]
+
+
+async def test_a_sender_that_corrects_its_input_gets_the_result() -> None:
+    bank = Bank()
+    async with Engine(bank.services) as engine:
+        assert await engine.call(bank.settle, "send", [500, 9500, 500]) == SECRET
+
+
+async def test_a_reset_does_not_give_a_refused_call_the_result_of_its_callers_other_call() -> None:
+    bank = Bank()
+    async with Engine(bank.services) as engine:
+        settling = await engine.send(bank.settle, "call", [500, 9500])
+        assert await code_of(settling.result()) == 422
+        await settling.reset()
+        assert await code_of(settling.result()) == 422
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+async def test_a_codecs_random_bytes_cause_no_422(later: str) -> None:
+    bank = Bank()
+    async with Engine(bank.services, codec=Scrambled()) as engine:
+        for _ in range(3):
+            assert await engine.call(bank.settle, "call", [500]) == SECRET
+            assert await engine.call(bank.pay, 500, idempotency_key="k") == SECRET
+            await engine.advance(later)
+        assert bank.paid == [500]
+
+
+def release(*more: tuple[Any, ...], has_note: bool = False) -> tuple[list[Service], Any, Any, Any]:
+    """Return a program whose class has ``more`` fields: its services, its two handlers and the class."""
+    Line = make_dataclass("Line", [("cents", int), *more])
+    bank = Service("bank")
+
+    async def pay(ctx, lines):
+        return len(lines)
+
+    async def pay_with_note(ctx, lines, note="none"):
+        return len(lines)
+
+    async def relay(ctx, lines):
+        return await ctx.options(idempotency_key="k").call(payer, lines)
+
+    chosen = pay_with_note if has_note else pay
+    for each in (chosen, relay):
+        each.__annotations__ = {"ctx": Context, "lines": list[Line], "return": int}
+    if has_note:
+        chosen.__annotations__["note"] = str
+    payer = bank.handler(chosen, name="pay")
+    return [bank], payer, bank.handler(relay), Line
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+@pytest.mark.parametrize(
+    ("before", "after", "has_note"),
+    [
+        ([], [("currency", str, field(default="EUR"))], False),
+        ([], [("tags", list[str], field(default_factory=list))], False),
+        ([("rebate", int, field(default=0))], [], False),
+        ([], [], True),
+    ],
+    ids=["new field", "new list", "lost field", "new parameter"],
+)
+async def test_a_release_causes_no_422(before: list[Any], after: list[Any], has_note: bool, later: str) -> None:
+    services, pay, relay, line = release(*before)
+    async with Engine(services) as engine:
+        await engine.call(pay, [line(5, *[7] * len(before))], idempotency_key="k")
+        await engine.advance(later)
+        services, pay, relay, line = release(*after, has_note=has_note)
+        await engine.deploy(services)
+        assert await engine.call(pay, [line(5)], idempotency_key="k") == await engine.call(relay, [line(5)]) == 1
+        for other in ([line(6)], [line(5), line(5)], []):
+            assert await code_of(engine.call(pay, other, idempotency_key="k")) == 422
+            assert await code_of(engine.call(relay, other)) == 422
+
+
+async def test_a_new_field_counts_if_it_lacks_its_default() -> None:
+    services, pay, _, line = release()
+    async with Engine(services) as engine:
+        await engine.call(pay, [line(5)], idempotency_key="k")
+        await engine.publish(Event("billed", line)["o"], line(5), idempotency_key="k")
+        await engine.advance("3d")
+        services, pay, _, line = release(("currency", str, field(default="EUR")))
+        await engine.deploy(services)
+        billed = Event("billed", line)["o"]
+        assert (await engine.publish(billed, line(5), idempotency_key="k")).previously_accepted
+        assert await code_of(engine.publish(billed, line(5, "USD"), idempotency_key="k")) == 422
+        assert await code_of(engine.call(pay, [line(5, "USD")], idempotency_key="k")) == 422

@@ -5811,6 +5811,10 @@ class Trouble(_message.Message):
         """STRANDED: their service or handler is not registered, or not exported to their namespace."""
         OF_WORKFLOW: Trouble._Circumstance.ValueType  # 40
         """DROPPED_START: the key is that of a failed workflow, which rerun_failed can replace."""
+        LATE_REPEAT: Trouble._Circumstance.ValueType  # 45
+        """DROPPED_START: the key is that of work that had succeeded over a day earlier."""
+        LATE_EVENT: Trouble._Circumstance.ValueType  # 46
+        """DROPPED_START: the service is an event's name, whose idempotency key was over a day old."""
         BY_OPERATOR: Trouble._Circumstance.ValueType  # 3
         """PAUSED: a person has paused them."""
         AT_QUOTA: Trouble._Circumstance.ValueType  # 4
@@ -5851,6 +5855,10 @@ class Trouble(_message.Message):
     """STRANDED: their service or handler is not registered, or not exported to their namespace."""
     OF_WORKFLOW: Trouble.Circumstance.ValueType  # 40
     """DROPPED_START: the key is that of a failed workflow, which rerun_failed can replace."""
+    LATE_REPEAT: Trouble.Circumstance.ValueType  # 45
+    """DROPPED_START: the key is that of work that had succeeded over a day earlier."""
+    LATE_EVENT: Trouble.Circumstance.ValueType  # 46
+    """DROPPED_START: the service is an event's name, whose idempotency key was over a day old."""
     BY_OPERATOR: Trouble.Circumstance.ValueType  # 3
     """PAUSED: a person has paused them."""
     AT_QUOTA: Trouble.Circumstance.ValueType  # 4

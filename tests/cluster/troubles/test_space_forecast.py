@@ -87,9 +87,9 @@ def test_the_warning_names_the_retention_of_what_grows(shares: dict[str, int], n
     log = Cluster(["a"]).nodes["a"].log
     filling, sizes = FillingDisk(log), Counter({"journal_values": 50 * GB})
     filling.table_bytes = lambda: sizes
-    for check in range(70 * CHECKS_PER_SAMPLE):
-        sizes.update({name: share * GB // 2_000 for name, share in shares.items()})
-        log.space.on_check(SpaceReading(99 * GB, 0, GB, 9 * GB - check * GB // 200, 0, 0))
+    for check in range(7 * CHECKS_PER_SAMPLE):
+        sizes.update({name: share * GB // 200 for name, share in shares.items()})
+        log.space.on_check(SpaceReading(99 * GB, 0, GB, 9 * GB - check * GB // 20, 0, 0))
     [trouble] = filling.find()
     assert trouble.reason.endswith(named)
 

@@ -187,8 +187,19 @@ def test_only_idempotent_calls_and_workflows_have_a_completion_retention() -> No
     day = cat.DAY_MS
     plain = ResolvedCall(Target("greeter", "greet", None, HandlerType.SERVICE), 0, day)
     assert CATALOG.call("greeter", "greet", None, None) == plain
-    assert CATALOG.call("greeter", "greet", None, "k").completion_retention_ms == day
-    assert CATALOG.call("publish", "run", "w", None).completion_retention_ms == day
+    assert CATALOG.call("greeter", "greet", None, "k").completion_retention_ms == 30 * day
+    assert CATALOG.call("publish", "run", "w", None).completion_retention_ms == 30 * day
+
+
+def test_keys_last_a_day_until_the_upgrade_is_finished() -> None:
+    options = {
+        "greeter": HandlerOptions(journal_retention_ms=0),
+        "publish": HandlerOptions(workflow_completion_retention_ms=5),
+    }
+    before, after = (cat.Catalog.of(CATALOG.deployments.values(), overrides=options, format=each) for each in (7, 8))
+    assert before.call("greeter", "greet", None, "k").completion_retention_ms == cat.DAY_MS
+    assert before.call("publish", "run", "w", None).completion_retention_ms == 5
+    assert [each.failure_rules().describes_keys for each in (before, after)] == [False, True]
 
 
 @pytest.mark.parametrize(

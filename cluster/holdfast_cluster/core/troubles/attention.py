@@ -30,6 +30,7 @@ from holdfast_partition_processor.leader.tracking.missing_code import queued_beh
 from holdfast_partition_processor.leader.tracking.schedule_watch import Condition
 from holdfast_partition_processor.leader.tracking.stalled import StallCause, StalledInvocations
 from holdfast_partition_processor.model.command import Deployment, HandlerType
+from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.workers import version_at
 from holdfast_proto.names.identifiers import encode_invocation_id
@@ -239,16 +240,15 @@ class Attention:
         """Yield a report for each partition and handler whose keys have dropped starts."""
         for stalled in self._stalled.values():
             for holder, count in stalled.dropped.read():
-                is_workflow = holder.target.type is HandlerType.WORKFLOW_RUN
                 yield pb.Trouble(
                     kind=pb.Trouble.DROPPED_START,
-                    circumstance=pb.Trouble.OF_WORKFLOW if is_workflow else pb.Trouble.ORDINARY,
+                    circumstance=_why_dropped(holder),
                     service=holder.target.service,
                     handler=holder.target.handler,
                     invocations=count,
                     invocation_id=encode_invocation_id(holder.id),
                     since_ms=holder.dropped_start_ms,
-                    reason=how_it_ended(holder),
+                    reason="" if holder.failure is None or holder.is_record else how_it_ended(holder),
                 )
 
     def _paused_partitions(self) -> Iterator[pb.Trouble]:
@@ -337,3 +337,11 @@ def _circumstance_of(unreachable: EndpointHealth) -> pb.Trouble.Circumstance.Val
     if unreachable.has_old_workers:
         return pb.Trouble.OLD_WORKERS
     return pb.Trouble.WORKERS_DRAIN if unreachable.is_draining else pb.Trouble.ORDINARY
+
+
+def _why_dropped(holder: Invocation) -> pb.Trouble.Circumstance.ValueType:
+    if holder.unconsumed is not None:
+        return pb.Trouble.LATE_EVENT
+    if holder.failure is None:
+        return pb.Trouble.LATE_REPEAT
+    return pb.Trouble.OF_WORKFLOW if holder.target.type is HandlerType.WORKFLOW_RUN else pb.Trouble.ORDINARY

@@ -41,8 +41,8 @@ class SpaceForecast:
     def __init__(self) -> None:
         self.seconds_left: float | None = None
         """The time until the room is used up, if a trend predicts that."""
-        self.part_seconds = 0
-        """The length of that trend's parts."""
+        self.part_samples = 0
+        """The number of readings in each part of that trend."""
         longest_seconds = max(trend.parts * trend.part_seconds for trend in TRENDS)
         self._rooms: deque[int] = deque(maxlen=int(longest_seconds / SAMPLE_SECONDS))
 
@@ -51,11 +51,11 @@ class SpaceForecast:
         self._rooms.append(room_bytes)
         rooms, factor = list(self._rooms), 1 if self.seconds_left is None else WITHDRAWAL_FACTOR
         predicted = [
-            (left, trend.part_seconds)
+            (left, int(trend.part_seconds / SAMPLE_SECONDS))
             for trend in TRENDS
             if (left := _seconds_left(rooms, trend)) is not None and left <= factor * trend.reach_seconds
         ]
-        self.seconds_left, self.part_seconds = min(predicted) if predicted else (None, 0)
+        self.seconds_left, self.part_samples = min(predicted) if predicted else (None, 0)
 
 
 def _seconds_left(rooms: list[int], trend: Trend) -> float | None:

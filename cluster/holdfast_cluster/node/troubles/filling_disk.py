@@ -80,6 +80,6 @@ class FillingDisk:
         if seconds is not None and self._log.space.problem is None:
             left = f"{seconds / 3_600:.0f} hours" if seconds >= 2 * 3_600 else f"{max(2, seconds / 60):.0f} minutes"
             reason = f"at the present rate it is full in about {left}"
-            if cause := growing(self._sizes[-1 - int(self._forecast.part_seconds / SAMPLE_SECONDS)], self._sizes[-1]):
+            if cause := growing(self._sizes[-1 - self._forecast.part_samples], self._sizes[-1]):
                 reason += f", mostly with {cause}"
             yield pb.Trouble(kind=pb.Trouble.DISK_FILLING, reason=reason)

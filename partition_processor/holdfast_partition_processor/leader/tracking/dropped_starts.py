@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import NamedTuple
 
+from holdfast_partition_processor.machine.retention import kept_failures
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.invocation import Invocation
 
@@ -52,11 +53,15 @@ class DroppedStarts:
     def _check(self, invocation_id: bytes) -> Invocation | None:
         """Return the row if it is still marked, and forget it otherwise."""
         row = self._storage.get_invocation(t.sortable_id(invocation_id))
-        if row is None or not row.dropped_start_ms:
+        if row is None or not row.dropped_start_ms or self._is_expected(row):
             self._forget(invocation_id)
             return None
         self._unchecked[invocation_id] = self._unchecked.pop(invocation_id)
         return row
+
+    def _is_expected(self, row: Invocation) -> bool:
+        """Return whether it has had a late repeat, and its handler has set the retention of its keys since then."""
+        return row.failure is None and kept_failures.bounds_of(self._storage, row).is_key_retention_set
 
     def _forget(self, invocation_id: bytes) -> None:
         if (group := self._unchecked.pop(invocation_id, None)) is not None:

@@ -153,6 +153,8 @@ class StalledInvocations:
         """Update the tracking from an invocation's new row."""
         if row.is_record:
             self.recent.copied(row)
+            if row.dropped_start_ms:
+                self.dropped.add(row)
             return
         if row.extras is not None and row.dropped_start_ms:
             self.dropped.add(row)

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
 from holdfast_partition_processor.machine.events import expiry, fan_out, matching, offers, records, rows
 from holdfast_partition_processor.machine.journal.notification import completion
+from holdfast_partition_processor.machine.retention import unconsumed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
@@ -50,8 +51,12 @@ from holdfast_partition_processor.model.features.event import (
     position_at,
     position_key,
 )
-from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, invocation_id_of, publication_id
-from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, KEY_RETENTION_MS
+from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, event_id, invocation_id_of, publication_id
+from holdfast_partition_processor.model.operations.failed_work import (
+    DEFAULT_RETENTION_MS,
+    KEY_RETENTION_MS,
+    LATE_REPEAT_MS,
+)
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events
@@ -122,10 +127,15 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
             if not unanswered:
                 context.set_timer(context.now_ms, t.timer(TimerKind.RECEIPT, record_id))
         context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, publication)
-        is_lasting = command.may_repeat and context.format >= LASTING_KEYS_FORMAT
+        is_lasting = _has_idempotency_key(command) and context.format >= LASTING_KEYS_FORMAT
         due_ms = context.now_ms + (KEY_RETENTION_MS if is_lasting else DEFAULT_RETENTION_MS)
         context.set_timer(due_ms, t.timer(TimerKind.EXPIRE_EVENT_RECORD, record_id))
     _answer(context, command, receipt)
+
+
+def _has_idempotency_key(command: c.PublishEvent) -> bool:
+    """A client's event without one may be repeated too, but only by a retry of its request."""
+    return command.may_repeat and command.event_id != event_id(command.id, command.audience.services, command.token)
 
 
 def _may_not_start(subscriber: c.Subscriber) -> bool:
@@ -181,6 +191,9 @@ def _answer_repetition(context: ApplyContext, command: c.PublishEvent, earlier: 
         _answer(context, command, earlier.receipt)
     else:
         _repeat_for_reruns(context, command.id, earlier.position)
+        is_late = context.now_ms >= (earlier.position >> POSITION_TIME_SHIFT) + LATE_REPEAT_MS
+        if is_late and not differs and context.format >= LASTING_KEYS_FORMAT:
+            unconsumed.record_late_event(context, command, publication_id(command.id, command.event_id))
         first = msgspec.json.decode(earlier.receipt, type=events.Receipt)
         receipt = msgspec.json.encode(replace(first, previously_accepted=True))
         if differs and sink is not None and is_well_formed(sink):

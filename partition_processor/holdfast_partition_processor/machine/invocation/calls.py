@@ -135,6 +135,7 @@ def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.I
     if used_keys.refuse_other_input(context, update, command):
         return
     dropped_starts.note_call(context, update, command)
+    used_keys.note_if_late(context, update, command)
     owners.note_call(context, update, command)
     if command.sink is None or not retention.is_workflow(update.row):  # A handler's call of a workflow is refused.
         _join(context, update, command)

@@ -3,16 +3,22 @@
 A handler's call with other input fails with 422, like a client's, which its leader refuses. A handler's send has no
 result to fail, so it is listed as unconsumed, and its sender gets the 422 if it asks for the result. For that, the row
 of the key's holder lists the callers that it has refused.
+
+A repeat that comes over a day after the work has succeeded may be a late duplicate, or new work from a program that
+reuses its key every week. Nothing tells the two apart, so it is reported as a dropped start, unless the handler sets
+the retention of its keys.
 """
 
 from __future__ import annotations
 
 from holdfast_partition_processor.machine.context import ApplyContext
+from holdfast_partition_processor.machine.invocation import dropped_starts
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
-from holdfast_partition_processor.machine.retention import original_input
+from holdfast_partition_processor.machine.retention import kept_failures, original_input
 from holdfast_partition_processor.model import command as c
-from holdfast_partition_processor.model.cluster.release import COMPARED_CALLS_FORMAT
-from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.cluster.release import COMPARED_CALLS_FORMAT, LASTING_KEYS_FORMAT
+from holdfast_partition_processor.model.invocation import Invocation, Status
+from holdfast_partition_processor.model.operations.failed_work import LATE_REPEAT_MS
 
 OTHER_INPUT = c.Failure(422, "this idempotency key was used before, with other input; nothing was started")
 REFUSED_CALLERS_MAX = 256
@@ -38,6 +44,20 @@ def refuse_other_input(context: ApplyContext, holder: InvocationUpdate, call: c.
     if differs and call.sink is not None:
         context.respond(call.sink, value=None, failure=OTHER_INPUT)
     return differs
+
+
+def note_if_late(context: ApplyContext, holder: InvocationUpdate, call: c.Invoke) -> None:
+    """Record a late repeat of work that has succeeded, unless its sender gets an error, or a reset has made it."""
+    row = holder.row
+    is_late = row.status is Status.COMPLETED and context.now_ms >= row.completed_ms + LATE_REPEAT_MS
+    if not is_late or row.failure is not None or call.follows_reset or context.format < LASTING_KEYS_FORMAT:
+        return
+    if row.target.type is c.HandlerType.WORKFLOW_RUN:
+        gets_error = call.is_awaited or (call.by is c.InvokedBy.SERVICE and dropped_starts.is_answered(call))
+    else:
+        gets_error = bool(call.request) and original_input.differs_by_value(context.storage, row, call)
+    if not (gets_error or kept_failures.bounds_of(context.storage, row).is_key_retention_set):
+        dropped_starts.record(context, holder)
 
 
 def is_own_callee(holder: Invocation, call: c.Invoke) -> bool:

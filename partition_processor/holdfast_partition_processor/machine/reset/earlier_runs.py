@@ -94,7 +94,7 @@ def _store_copy(context: ApplyContext, row: Invocation, entries: Iterable[t.Held
     storage, copy_id = context.storage, id_of(row)
     source, sub = t.sortable_id(row.id), t.sortable_id(copy_id)
     copy = replace(
-        row.with_extras(earlier_run_of=row.id, holds=(), updates=()),
+        row.with_extras(earlier_run_of=row.id, holds=(), updates=(), result_retention_ms=0, refused_callers=()),
         id=copy_id,
         status=Status.COMPLETED,
         modified_ms=context.now_ms,

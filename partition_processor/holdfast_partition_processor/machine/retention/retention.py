@@ -51,7 +51,11 @@ from holdfast_partition_processor.model.cluster.release import (
 from holdfast_partition_processor.model.command import Failure, HandlerType
 from holdfast_partition_processor.model.failures import CANCELLED, KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, DropFailures
+from holdfast_partition_processor.model.operations.failed_work import (
+    DEFAULT_RETENTION_MS,
+    KEY_RETENTION_MS,
+    DropFailures,
+)
 from holdfast_partition_processor.model.tables import TimerKind
 
 DROPPED_AT_ONCE = 200
@@ -78,7 +82,13 @@ def keep_failure(context: ApplyContext, update: InvocationUpdate) -> None:
     shortest_ms = row.journal_retention_ms
     if is_workflow(row):
         shortest_ms = min(shortest_ms, row.completion_retention_ms)
-    if (kept_ms := kept_failures.retention_ms(context, row)) > max(shortest_ms, 0):
+    kept_ms = kept_failures.retention_ms(context, row)
+    outlasts_key = (
+        is_workflow(row) and kept_ms == KEY_RETENTION_MS == shortest_ms and context.format >= LASTING_KEYS_FORMAT
+    )
+    if outlasts_key and not kept_failures.bounds_of(context.storage, row).is_key_retention_set:
+        kept_ms = row.journal_retention_ms  # It can be reset for as long as its journal lasts, so it needs its state.
+    if kept_ms > max(shortest_ms, 0):
         update.row = row.with_extras(failure_retention_ms=kept_ms)
 
 

@@ -22,9 +22,10 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import StallChanged
 from holdfast_partition_processor.model.cluster.release import UNCONSUMED_MESSAGES_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation, Status
-from holdfast_partition_processor.model.operations.failed_work import MessageKind, Unconsumed
+from holdfast_partition_processor.model.operations.failed_work import KEY_RETENTION_MS, MessageKind, Unconsumed
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import HEADER_BYTES, MessageType, pack_header
+from holdfast_proto.names.namespaces import local_name
 
 CODE = 410
 NOT_RUNNABLE = "it is a message that nothing consumed, which can't be run; send its value again where it belongs"
@@ -64,6 +65,27 @@ def record_call(
     record(context, sent, message, identity=identity, input=call.input, why=why)
 
 
+def record_late_event(context: ApplyContext, event: c.PublishEvent, record_id: bytes) -> None:
+    """Record that an event was dropped as a late repeat. The row has no key or value, which an erasure would miss."""
+    topic = Invocation(
+        id=record_id,
+        target=c.Target(event.name, "(event)", None, c.HandlerType.SERVICE),
+        status=Status.COMPLETED,
+        created_ms=0,
+        modified_ms=0,
+        by=c.InvokedBy.INGRESS,
+        by_id=b"",
+        sinks=(),
+        idempotency_key=None,
+        execute_at_ms=0,
+        completion_retention_ms=KEY_RETENTION_MS,
+        journal_retention_ms=0,
+    )
+    message = Unconsumed(MessageKind.EVENT, local_name(event.name), record_id)
+    why = "it was not published, because its idempotency key was used over a day earlier"
+    record(context, topic, message, identity=b"late", input=b"", why=why, is_reported=True)
+
+
 def value_of(storage: t.TableReader, row: Invocation) -> bytes | None:
     """Return the value of the message that a row stands for; None if it is not retained."""
     frame = storage.get(t.JOURNAL, t.sortable_id(row.id), t.number_key(0))
@@ -78,9 +100,18 @@ def _value_of(input: bytes) -> bytes:
 
 
 def record(
-    context: ApplyContext, recipient: Invocation, message: Unconsumed, *, identity: bytes, input: bytes, why: str
+    context: ApplyContext,
+    recipient: Invocation,
+    message: Unconsumed,
+    *,
+    identity: bytes,
+    input: bytes,
+    why: str,
+    is_reported: bool = False,
 ) -> None:
-    """Store the row for a message. It has the recipient's origin, so an erasure that finds one finds the other."""
+    """Store the row for a message. It has the recipient's origin, so an erasure that finds one finds the other.
+
+    With ``is_reported``, the leader also reports the row as a dropped start."""
     if context.format < UNCONSUMED_MESSAGES_FORMAT or recipient.is_record:
         return
     row_id = id_of(recipient.id, message.kind, identity)
@@ -115,6 +146,8 @@ def record(
         completed_ms=context.now_ms,
         failure=c.Failure(CODE, f"nothing consumed the {message.kind}{name}: {why}"),
     ).with_extras(unconsumed=message, failure_retention_ms=kept_ms, started_for=recipient.started_for)
+    if is_reported:
+        row = row.with_extras(dropped_start_ms=context.now_ms)
     storage.put_invocation(sub, row)
     if raw:
         storage.append_frame(sub, 0, raw, context.now_ms)

@@ -258,7 +258,7 @@ AWAITED_SIGNALS_FORMAT = 8
 DROPPED_STARTS_FORMAT = 8
 """From this format on, a row records that its key has dropped a start; see `machine.invocation.dropped_starts`."""
 LASTING_KEYS_FORMAT = 8
-"""From this format on, keys last 30 days by default, may outlast their results, and late repeats are listed."""
+"""From this format on, keys last 30 days by default, may outlast their results, and late repeats are reported."""
 COMPARED_CALLS_FORMAT = 8
 """From this format on, inputs are compared by value, and a handler is refused a used key; see `used_keys`."""
 

@@ -13,6 +13,8 @@ DEFAULT_RETENTION_MS = 86_400_000
 key's. `apply` compares retentions with it, so another value needs a new data format."""
 KEY_RETENTION_MS = events.RETENTION_MS
 """The default retention of a workflow key or an idempotency key. Payment providers repeat a webhook for days."""
+LATE_REPEAT_MS = 86_400_000
+"""A repeat of a key that comes this long after its work has ended is reported, since it may be new work."""
 FAILURE_RETENTION_MS = 30 * 86_400_000
 """How long failed work is kept, unless such a setting is shorter. It covers a weekend, a holiday and a monthly run."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import field, make_dataclass
 from typing import Any
 
@@ -10,7 +11,9 @@ import pytest
 from holdfast import Context, Event, IngressError, Service, TerminalError, Workflow, WorkflowContext
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import tables as t
-from tests.sdk.testing.scrambled_codec import SECRET, Scrambled
+from holdfast_partition_processor.model.operations.failed_work import DropFailures
+from tests.sdk.testing.errors.test_kept_failures import Shop
+from tests.sdk.testing.scrambled_codec import SECRET
 from tests.sdk.testing.step_tools import detail_of, unconsumed
 
 
@@ -42,9 +45,17 @@ class Bank:
                     result = await keyed.call(self.pay, cents)
                 else:
                     sent = keyed.send(self.pay, cents)
-            return result or await ctx.attach(sent)
+            return result or await ctx.attach(await sent.invocation_id, str)
 
         self.pay, self.place, self.settle = bank.handler(pay), place, settle
+
+
+class Salted:
+    def encode(self, data: bytes) -> bytes:
+        return os.urandom(16) + data
+
+    def decode(self, data: bytes) -> bytes:
+        return data[16:]
 
 
 async def code_of(request: Any) -> int:
@@ -131,6 +142,39 @@ async def test_a_key_retention_that_is_set_keeps_the_result() -> None:
         assert await engine.call(bank.pay, 1, idempotency_key="k") == SECRET
 
 
+@pytest.mark.parametrize("how", ["call", "event"])
+async def test_a_late_reset_finds_the_keys_that_its_run_has_used(how: str) -> None:
+    shop = Shop()
+    async with Engine(shop.services) as engine:
+        await engine.send(shop.place["o"], how)
+        await engine.advance("29d")
+        shop.is_fixed = True
+        await engine.reset(shop.place["o"], from_step="begin")
+        await engine.attach(shop.place["o"])
+        assert len(shop.charges) == (how == "call")
+
+
+async def test_a_failed_workflow_can_be_reset_while_its_journal_outlasts_its_key() -> None:
+    shop = Shop(journal_retention="40d")
+    async with Engine(shop.services) as engine:
+        await engine.send(shop.place["o"])
+        await engine.advance("39d")
+        shop.is_fixed = True
+        await engine.reset(shop.place["o"])
+        assert await engine.attach(shop.place["o"]) == ["", None, ["book"], 7]
+
+
+async def test_a_full_disk_takes_the_journal_of_a_failure_but_not_its_key() -> None:
+    bank = Bank()
+    async with Engine(bank.services) as engine:
+        failed = await engine.send(bank.pay, -1, idempotency_key="k")
+        await engine.advance("2d")
+        engine._driver.node.processors[0].submit(DropFailures(0))
+        await engine.advance("1s")
+        assert not detail_of(engine, failed.id).journal
+        assert (await code_of(engine.call(bank.pay, -1, idempotency_key="k")), bank.paid) == (402, [-1])
+
+
 @pytest.mark.parametrize("later", ["1s", "3d"])
 @pytest.mark.parametrize("how", ["call", "send"])
 async def test_a_handler_gets_422_for_other_input(how: str, later: str) -> None:
@@ -162,7 +206,7 @@ async def test_a_reset_does_not_give_a_refused_call_the_result_of_its_callers_ot
 @pytest.mark.parametrize("later", ["1s", "3d"])
 async def test_a_codecs_random_bytes_cause_no_422(later: str) -> None:
     bank = Bank()
-    async with Engine(bank.services, codec=Scrambled()) as engine:
+    async with Engine(bank.services, codec=Salted()) as engine:
         for _ in range(3):
             assert await engine.call(bank.settle, "call", [500]) == SECRET
             assert await engine.call(bank.pay, 500, idempotency_key="k") == SECRET

@@ -1,4 +1,7 @@
-"""Failed invocations stay listed and resettable for 30 days, while their keys become free as usual."""
+"""Failed invocations stay listed and resettable for 30 days, even if their keys become free sooner.
+
+Here keys last a day, as they do for the runs that have begun before the upgrade to format 8 was finished.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,11 @@ from holdfast import (
     WorkflowSharedContext,
 )
 from holdfast.testing import Engine
-from holdfast_partition_processor.machine.retention import kept_failures, kept_state
+from holdfast_partition_processor.catalog import catalog
+from holdfast_partition_processor.machine.events import topics
+from holdfast_partition_processor.machine.retention import kept_failures, kept_state, key_expiry
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.command import FORMAT_VERSION
 from tests.sdk.testing.step_tools import unconsumed
 
 paid = Event("paid")
@@ -83,6 +89,12 @@ def tables_with_rows(engine: Engine) -> set[str]:
     tables = (t.INVOCATIONS, t.JOURNAL, t.COMPLETED_COMMANDS, t.STATE, t.LIST_ITEMS, t.PROMISES, t.TIMERS)
     tables += (t.KEPT_FAILURES, t.KEPT_FAILURE_BYTES, t.KEPT_STATE)
     return {table.name for table in tables if any(True for _ in storage.scan_groups(table, b""))}
+
+
+@pytest.fixture(autouse=True)
+def keys_for_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (catalog, topics, key_expiry):
+        monkeypatch.setattr(module, "LASTING_KEYS_FORMAT", FORMAT_VERSION + 1)
 
 
 @pytest.fixture

@@ -241,7 +241,7 @@ async def test_a_loop_gets_each_event_once_across_checkpoints(replay: Any) -> No
         for number in range(6):
             await engine.publish(tick["k"], number)
         assert [await run.result() for run in runs] == [list(range(6))] * 2
-        await engine.advance("8d")
+        await engine.advance("31d")
         assert tables_with_rows(engine) == []
 
 
@@ -312,13 +312,13 @@ async def test_since_skips_late_answers_or_reaches_back() -> None:
 
 async def test_an_event_is_kept_for_its_retention() -> None:
     async def late(ctx: Context, key: str) -> int:
-        await ctx.sleep("8d")
+        await ctx.sleep("31d")
         return await ctx.wait_for(tick[key], timeout=1)
 
     app, handler = served(late)
     async with Engine([app]) as engine:
         kept, lapsed = await engine.send(handler, "kept"), await engine.send(handler, "lapsed")
-        await engine.publish(Event("tick", int, retention="9d")["kept"], 1)
+        await engine.publish(Event("tick", int, retention="32d")["kept"], 1)
         await engine.publish(tick["lapsed"], 2)
         assert await kept.result() == 1
         with pytest.raises(TerminalError, match="may have expired") as error:
@@ -462,7 +462,7 @@ async def test_a_cancellation_also_ends_a_cancel_on_that_is_issued_before_the_ha
         assert await run.result() == expected
 
 
-@pytest.mark.parametrize(("delay", "status"), [("6d", "failed"), ("8d", "paused")])
+@pytest.mark.parametrize(("delay", "status"), [("29d", "failed"), ("31d", "paused")])
 async def test_a_delayed_run_does_not_go_on_if_its_cancellation_may_have_expired(delay: str, status: str) -> None:
     sent: list[str] = []
 
@@ -486,7 +486,7 @@ async def reset(engine: Engine, id: str, from_step: str = "", force: bool = True
     return await engine._connection.administer("ResetInvocation", request, safe_to_repeat=False)
 
 
-@pytest.mark.parametrize("later", ["1h", "8d"])  # While the topic keeps the events, and after.
+@pytest.mark.parametrize("later", ["1h", "31d"])  # While the topic keeps the events, and after.
 async def test_a_reset_gets_the_events_of_the_dropped_waits_again_and_no_others(later: str) -> None:
     broken = [True]
 
@@ -498,7 +498,7 @@ async def test_a_reset_gets_the_events_of_the_dropped_waits_again_and_no_others(
             raise TerminalError("broken")
         return [*seen, await ctx.wait_for(tick["k"])]
 
-    app, handler = served(collect, journal_retention="9d")
+    app, handler = served(collect, journal_retention="32d")
     async with Engine([app]) as engine:
         await engine.publish(tick["k"], 0)
         run = await engine.send(handler)
@@ -510,7 +510,7 @@ async def test_a_reset_gets_the_events_of_the_dropped_waits_again_and_no_others(
         broken.clear()
         await reset(engine, run.id, "cut")
         assert await run.result() == [1, 2, 3, 4]
-        await engine.advance("10d")
+        await engine.advance("33d")
         assert tables_with_rows(engine) == []
 
 

@@ -135,7 +135,7 @@ async def test_a_row_is_kept_for_30_days(engine: Engine) -> None:
     for cents in (1, 2):
         await engine.send(place["o"], cents)
     await engine.advance("29d")
-    assert (await engine.call(place["o"], 3), await unconsumed(engine)) == (3, [("call", "", 2)])
+    assert await unconsumed(engine) == [("call", "", 2)]
     await engine.advance("24h1m")
     assert await unconsumed(engine) == []
 

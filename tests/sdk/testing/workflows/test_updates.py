@@ -349,7 +349,7 @@ async def test_racing_updates_start_one_run() -> None:
         await engine.call(shop.close["k"])
         assert await engine.attach(shop.run["k"]) == ["a!", "a", "b", "c"]
         assert (await failure_of(engine.call(shop.add["k"].or_start(shop.run), "d")))[0] == 409
-        await engine.advance("2d")
+        await engine.advance("31d")
         assert await engine.call(shop.add["k"].or_start(shop.run), "d") == 1
 
 
@@ -520,7 +520,7 @@ async def test_the_references_of_an_update_do_not_depend_on_other_updates(kind: 
             await engine.send(shop.run["k"])
             for item in items:
                 await engine.call(update["k"], item, idempotency_key=item)
-            await engine.advance("2d")
+            await engine.advance("31d")
             await engine.call(update["k"], "the key has expired", idempotency_key="b")
             await engine.settle()
     assert [len(references) for references in seen.values()] == [1, 1, 1, 1]

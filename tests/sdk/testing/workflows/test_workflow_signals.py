@@ -66,6 +66,6 @@ async def test_a_repeated_signal_is_delivered_once_and_a_late_one_is_refused() -
         with pytest.raises(IngressError) as raised:
             await engine.signal(target, "items", "c")
         assert (raised.value.code, await engine.call(send, "c", 1)) == (409, 409)
-        await engine.advance("2d")
+        await engine.advance("31d")
         assert await engine.call(send, "d", 1) == 0
         assert await engine.attach(collect["k"]) == ["d"]

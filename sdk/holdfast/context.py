@@ -363,7 +363,11 @@ class CalledWith(TypedDict, total=False):
     """The options of `Context.call`; see also `Context.options`."""
 
     idempotency_key: str
-    """Calls with the same key run the handler once and share its result, for its ``idempotency_retention``."""
+    """Calls with the same key run the handler once and share its result, for its ``idempotency_retention``.
+
+    A call with a used key and other input fails with 422. Inputs are compared as for `CallOptions`, unless a codec has
+    encoded them.
+    """
     headers: Mapping[str, str]
     """Headers for the called handler, which reads them as ``ctx.headers``."""
     deadline: When
@@ -782,7 +786,7 @@ class Context(ABC):
     def publish(self, event: Any, value: Any = None, /, *, idempotency_key: str | None = None) -> Future[Published]:
         """Publish an event, exactly once, as in ``ctx.publish(paid[order], payment)``; see `holdfast.event`.
 
-        The future tells who has received it, and need not be awaited. For a day, events with the same name, key and
+        The future tells who has received it, and need not be awaited. For 30 days, events with the same name, key and
         ``idempotency_key`` count as one.
         """
         raise NotImplementedError

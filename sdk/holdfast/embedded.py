@@ -49,7 +49,7 @@ class EmbeddedOptions(TypedDict, total=False):
     """The options of `Embedded`. Those without a description mean the same as for `serve`."""
 
     settings: Mapping[str, str | int | float | bool]
-    """Settings of the node, as in ``{"services.idempotency_retention": "30d"}``."""
+    """Settings of the node, as in ``{"services.idempotency_retention": "90d"}``."""
     timeout: Duration | None
     """The default timeout of calls, as for `Client`."""
     codec: Codec | None

@@ -7529,7 +7529,7 @@ class KafkaBookmarks(_message.Message):
     def bookmarks(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]: ...
     @_builtins.property
     def other_groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaGroup]:
-        """Of the same topic. Only in a reader's first response, before reading begins."""
+        """Of the same topic. Only without a request's history, before reading begins."""
 
     def __init__(
         self,
@@ -7556,22 +7556,32 @@ class KafkaGroup(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     SINK_FIELD_NUMBER: _builtins.int
+    IS_UNREAD_FIELD_NUMBER: _builtins.int
+    SILENT_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     source: _builtins.str
     sink: _builtins.str
     """Empty if its bookmarks have no route."""
+    is_unread: _builtins.bool
+    """It has a start, but has not begun to read."""
+    silent_ms: _builtins.int
+    """Since a reader last reported on it. Absent if none does, or if its sink is gone."""
     def __init__(
         self,
         *,
         id: _builtins.str = ...,
         source: _builtins.str = ...,
         sink: _builtins.str = ...,
+        is_unread: _builtins.bool = ...,
+        silent_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_silent_ms", b"_silent_ms", "silent_ms", b"silent_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "sink", b"sink", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_silent_ms", b"_silent_ms", "id", b"id", "is_unread", b"is_unread", "silent_ms", b"silent_ms", "sink", b"sink", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__silent_ms: _TypeAlias = _typing.Literal["silent_ms"]  # noqa: Y015
+    _WhichOneofArgType__silent_ms: _TypeAlias = _typing.Literal["_silent_ms", b"_silent_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__silent_ms) -> _WhichOneofReturnType__silent_ms | None: ...
 
 Global___KafkaGroup: _TypeAlias = KafkaGroup  # noqa: Y015
 

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.admin.sources.kafka_plan import KafkaAdmin
+from holdfast_cluster.admin.sources.registry import SourceRegistry
+from holdfast_cluster.core.config.kafka_groups import lost_groups
+from holdfast_cluster.core.config.kafka_subscription import subscription_of
 from holdfast_proto import admin_pb2 as pb
+from tests.cluster.ingress.fakes import CATALOG
 
 
 async def sync(node, subscription="a", **fields):
@@ -12,7 +18,8 @@ async def sync(node, subscription="a", **fields):
         name: [pb.KafkaBookmark(topic="orders", partition=number, offset=offset) for number, offset in given.items()]
         for name, given in fields.items()
     }
-    stored = await BookmarkStore(node.processors).sync(pb.SyncKafkaBookmarksRequest(subscription=subscription, **lists))
+    store = BookmarkStore(node.processors, lambda: node.catalog, lambda name: None)
+    stored = await store.sync(pb.SyncKafkaBookmarksRequest(subscription=subscription, **lists))
     return {each.partition: each.offset for each in stored.bookmarks}
 
 
@@ -29,3 +36,33 @@ async def test_processes_change_only_their_own_partitions(node):
     await sync(node, changed={0: 7})
     assert await sync(node, changed={2: 1}) == {0: 7, 1: 5, 2: 1}
     assert KafkaAdmin(node.processors, lambda: node.catalog).plan() == pb.KafkaPlan()
+
+
+def subscription(handler, **options):
+    return subscription_of("", "kafka://main/orders", f"service://greeter/{handler}", options)
+
+
+@pytest.mark.parametrize(
+    ("planned", "fields", "waited_ms", "waits"),
+    [
+        pytest.param([], {}, 60_000, True, id="it has no reader"),
+        pytest.param([subscription("old")], {}, 0, False, id="it is in the same file"),
+        pytest.param([], {"silent_ms": 1_000}, 4_000, False, id="another process reads it"),
+        pytest.param([], {"silent_ms": 4_500}, 4_000, True, id="its reader was killed just before"),
+        pytest.param([], {"is_unread": True}, 0, False, id="it has only waited itself"),
+    ],
+)
+def test_a_new_default_group_waits_for_one_that_has_lost_its_subscription(planned, fields, waited_ms, waits):
+    others = [pb.KafkaGroup(id=subscription("old").group, source="kafka://main/orders", **fields)]
+    assert lost_groups(subscription("new"), planned, others, waited_ms) == others * waits
+
+
+@pytest.mark.parametrize(("handler", "counts"), [("greet", True), ("removed", False)])
+async def test_a_reader_keeps_its_group_only_while_its_handler_is_deployed(node, handler, counts):
+    earlier, registry = subscription(handler), SourceRegistry(node.processors, list)
+    store = BookmarkStore(node.processors, lambda: CATALOG, registry.silent_ms)
+    read = pb.KafkaBookmark(topic="orders", offset=5, route={"sink": str(earlier.sink)})
+    await store.sync(pb.SyncKafkaBookmarksRequest(subscription=earlier.name, changed=[read]))
+    await registry.report(pb.ReportSourcesRequest(process="reader", sources=[pb.SourceReport(name=earlier.name)]))
+    [other] = (await store.sync(pb.SyncKafkaBookmarksRequest(subscription=subscription("new").name))).other_groups
+    assert other.HasField("silent_ms") is counts

@@ -37,8 +37,9 @@ class Cluster:
         self.accepting.set()
         self.has_started = False
         self.history = "first"
-        processors = MemoryNode().processors
-        self._store, self._storage = BookmarkStore(processors), processors[0].storage
+        node = MemoryNode()
+        self._store = BookmarkStore(node.processors, lambda: node.catalog, lambda name: None)
+        self._storage = node.processors[0].storage
 
     def bookmarked(self):
         """Return the offsets of the stored bookmarks."""
@@ -103,8 +104,8 @@ async def until(condition, state=lambda: ""):
 
 
 @asynccontextmanager
-async def reading(broker, cluster, options=None, topic=TOPIC, properties=None, *, sink="shop/place"):
-    """Run a reader. An option whose value is None is left out."""
+async def reading(broker, cluster, options=None, topic=TOPIC, properties=None, *, sink="shop/place", blocked=False):
+    """Run a reader. An option whose value is None is left out. With ``blocked``, it is expected not to start."""
     options = {"group.id": "ledger", **QUICK, **(options or {})}
     options = {name: value for name, value in options.items() if value is not None}
     subscription = subscription_of("", f"kafka://main/{topic}", f"service://{sink}", options)
@@ -114,7 +115,7 @@ async def reading(broker, cluster, options=None, topic=TOPIC, properties=None, *
     cluster.has_started = False
     running = asyncio.ensure_future(reader.run())
     try:
-        await until(lambda: cluster.has_started or running.done())
+        await until(lambda: (problem(reader) if blocked else cluster.has_started) or running.done())
         yield reader
     finally:
         running.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from contextlib import asynccontextmanager, closing
 
 import pytest
@@ -368,18 +369,23 @@ def warnings_about_groups(caplog):
     ]
 
 
-async def test_a_renamed_handler_warns_with_the_group_that_continues(brokers, cluster, caplog):
-    broker, earlier = brokers(), "holdfast-orders-shop-place"
+@pytest.mark.parametrize("continues", [True, False])
+async def test_a_renamed_handler_waits_until_it_gets_one_of_the_groups_that_it_names(
+    brokers, cluster, caplog, continues
+):
+    broker = brokers()
     async with reading(broker, cluster, {"group.id": None}):
         await cluster.has(read := broker.send("read", 2))
+    between = broker.send("between", 2)
+    for _ in range(2):  # A restart is no decision.
+        async with reading(broker, cluster, {"group.id": None}, sink="shop/buy", blocked=True) as reader:
+            earlier, new = re.findall(r'"group.id" = "(.*?)"', problem(reader))
+            assert not cluster.has_started
+    later = broker.send("later", 2)
+    caplog.clear()
+    async with reading(broker, cluster, {"group.id": earlier if continues else new}, sink="shop/buy"):
+        await cluster.has(read + between * continues + later)
     assert not warnings_about_groups(caplog)
-    waiting = broker.send("waiting", 2)
-    async with reading(broker, cluster, {"group.id": None}, sink="shop/buy"):
-        [warning] = warnings_about_groups(caplog)
-    assert f'"group.id" = "{earlier}"' in warning
-    async with reading(broker, cluster, {"group.id": earlier}, sink="shop/buy"):
-        await cluster.has(read + waiting)
-    assert warnings_about_groups(caplog) == [warning]
 
 
 async def test_the_group_of_a_cluster_is_not_used_and_a_warning_says_so(brokers, cluster, caplog):

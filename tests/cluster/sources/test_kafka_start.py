@@ -89,3 +89,10 @@ def test_a_diverged_partition_stays_blocked_until_its_offset_is_set():
 def test_a_digest_has_only_the_fields_that_the_previous_release_compares():
     """After a rollback, an unknown field would make every log look replaced, and its records would be repeated."""
     assert [field.name for field in pb.KafkaRecordDigest.DESCRIPTOR.fields] == ["offset", "timestamp_ms", "checksum"]
+
+
+@pytest.mark.parametrize(("read", "is_blocked"), [(50, True), (0, False)])
+def test_earliest_does_not_repeat_what_was_copied_to_another_kafka(read, is_blocked):
+    bookmark = pb.KafkaBookmark(sequence=NAME, offset=read, last=record(read - 1) if read else None)
+    found = choose_start(log(cluster_id="2", end=10), None, bookmark, from_oldest=True)
+    assert isinstance(found, Blocked) is is_blocked

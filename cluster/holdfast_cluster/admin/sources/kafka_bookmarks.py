@@ -6,12 +6,13 @@ A bookmark outlives the consumer group's offset; `programs.sources.kafka` uses i
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
 
 from holdfast_cluster.admin.commands import submit_command
-from holdfast_cluster.core.config.kafka_subscription import split_name
+from holdfast_cluster.core.config.kafka_subscription import join_name, parse_handler, split_name
 from holdfast_cluster.core.routing.admin_error import InvalidRequest
+from holdfast_partition_processor.catalog.catalog import Catalog, CatalogError
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.deployments import CATALOG_PARTITION
 from holdfast_partition_processor.model import tables as t
@@ -19,6 +20,7 @@ from holdfast_partition_processor.model.cluster.history import HISTORY_START
 from holdfast_partition_processor.model.command import PutDocument
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import local_name, namespace_of, qualify
+from holdfast_proto.notation.text import Unreadable
 
 DOCUMENT_BYTES_MAX = 2 * 1024 * 1024
 """Limit for the bookmarks of one subscription; enough for about 10,000 partitions."""
@@ -28,8 +30,16 @@ _PREFIX = "kafka/bookmarks/"
 class BookmarkStore:
     """Reads and updates the bookmarks (read positions) of Kafka subscriptions, on the leader of partition 0."""
 
-    def __init__(self, processors: Mapping[int, PartitionProcessor]) -> None:
+    def __init__(
+        self,
+        processors: Mapping[int, PartitionProcessor],
+        catalog: Callable[[], Catalog],
+        silent_ms: Callable[[str], int | None],
+    ) -> None:
+        """``silent_ms`` is `SourceRegistry.silent_ms`."""
         self._processors = processors
+        self._catalog = catalog
+        self._silent_ms = silent_ms
         self._lock = asyncio.Lock()
 
     async def sync(self, request: pb.SyncKafkaBookmarksRequest) -> pb.KafkaBookmarks:
@@ -59,7 +69,23 @@ class BookmarkStore:
             if not request.HasField("history") and all(each.initial for each in result.bookmarks):
                 topics = (each.topic for each in result.bookmarks)
                 result.other_groups.extend(other_groups(processor, request.subscription, topics))
+                for group in result.other_groups:
+                    self._add_silence(namespace_of(request.subscription), group)
             return result
+
+    def _add_silence(self, namespace: str, group: pb.KafkaGroup) -> None:
+        """A reader whose handler is gone does not count: it belongs to the release that is being replaced."""
+        silent_ms = self._silent_ms(qualify(namespace, join_name(group.source, group.id)))
+        if silent_ms is not None and (not group.sink or self._is_deployed(namespace, group.sink)):
+            group.silent_ms = silent_ms
+
+    def _is_deployed(self, namespace: str, sink: str) -> bool:
+        try:
+            handler = parse_handler("sink", sink)
+            self._catalog().resolve(qualify(namespace, handler.service), handler.name)
+        except (CatalogError, Unreadable):
+            return False
+        return True
 
 
 def other_groups(processor: PartitionProcessor, subscription: str, topics: Iterable[str] = ()) -> list[pb.KafkaGroup]:
@@ -80,7 +106,8 @@ def other_groups(processor: PartitionProcessor, subscription: str, topics: Itera
             continue
         if group != own_group:
             progress = sum(each.offset for each in shared)
-            found.append((progress, pb.KafkaGroup(id=group, source=source, sink=shared[0].route.sink)))
+            sink, is_unread = max(each.route.sink for each in shared), all(each.initial for each in shared)
+            found.append((progress, pb.KafkaGroup(id=group, source=source, sink=sink, is_unread=is_unread)))
         elif not all(each.initial for each in shared):
             return []
     return [group for _, group in sorted(found, key=lambda each: -each[0])]

@@ -102,6 +102,12 @@ class SourceRegistry:
         if not dry_run:
             await self._store(name, None)
 
+    def silent_ms(self, name: str) -> int | None:
+        """Return the time since a process last reported on a source, or None if none does."""
+        self._reset_in_new_term()
+        now_ms = self._clock_ms()
+        return min((max(0, now_ms - each.at_ms) for each in self._live(name, now_ms).values()), default=None)
+
     def states(self) -> list[pb.SourceState]:
         """Return the state of every source, or nothing if this node does not lead partition 0."""
         processor = self._processors.get(CATALOG_PARTITION)

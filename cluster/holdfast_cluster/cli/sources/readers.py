@@ -80,8 +80,8 @@ def kafka(config_file: str | None, address: str, metrics: str | None, log_level:
     or are created on the cluster's admin port, see docs/integrations/kafka.md.
 
     In another Kafka cluster, a group without offsets continues after the last record that Holdfast has read, if that
-    record has the same offset there. Otherwise it starts at the oldest record, if all records are newer than that one
-    or auto.offset.reset is earliest. In any other case the reader waits until you set the offsets.
+    record has the same offset there. Otherwise it starts at the oldest record, if all records are newer than that one.
+    In any other case the reader waits until you set the offsets.
 
     \b
     Examples:

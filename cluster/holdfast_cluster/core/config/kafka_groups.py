@@ -1,16 +1,49 @@
-"""Warns when a Kafka subscription does not continue at the position of a consumer group that its owner may mean.
+"""Decides what happens when a Kafka subscription has a new consumer group, and others have read its topic.
 
-These are only warnings: a second subscription of a topic needs a new group, and so does one that is to read it again.
+A default group changes with the handler's name, or with the subscription's id, and would then skip or repeat records.
+So it waits while another group has lost its subscription. It can't take that group's position unasked: the other
+subscription may only be stopped, or the new one may have another purpose. A group that was chosen only gets a warning.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from holdfast_cluster.core.config.kafka_subscription import GROUP, Subscription
 from holdfast_proto import admin_pb2 as pb
 
 GROUPS_NAMED_MAX = 5
+OVERLAP_MS = 3_000
+"""Another reader counts as running if it still reports this long after the new one began to ask. An earlier report may
+be the last of a process that was killed or is being replaced."""
+GUIDE = "docs/integrations/kafka.md#a-subscription-has-a-new-consumer-group"
+
+
+def lost_groups(
+    subscription: Subscription, planned: Collection[Subscription], others: Sequence[pb.KafkaGroup], waited_ms: float
+) -> list[pb.KafkaGroup]:
+    """Return those of the topic's other groups for which a subscription waits.
+
+    ``planned`` are the subscriptions that its reader knows, and ``waited_ms`` is the time since that first asked.
+    """
+    if subscription.has_chosen_group:
+        return []
+    kept = {(each.topic, each.group) for each in planned}
+    return [
+        each
+        for each in others
+        if not each.is_unread
+        and (each.source.rpartition("/")[2], each.id) not in kept
+        and not (each.HasField("silent_ms") and waited_ms - each.silent_ms >= OVERLAP_MS)
+    ]
+
+
+def reason_to_wait(subscription: Subscription, lost: pb.KafkaGroup) -> str:
+    return (
+        f"its group is new, and the topic's group {lost.id!r} has lost its subscription. To continue where that one "
+        f'stopped, set "{GROUP}" = "{lost.id}" in the options of this subscription. To start anew, set "{GROUP}" = '
+        f'"{subscription.group}"; see {GUIDE}'
+    )
 
 
 def group_warnings(
@@ -18,7 +51,7 @@ def group_warnings(
 ) -> Iterator[str]:
     """``others`` have read the topic, and the furthest comes first. Pass none if the subscription has read it too."""
     group = subscription.group
-    if group != subscription.default_group:  # A group that was chosen is suspect only if it replaces another.
+    if subscription.has_chosen_group:  # A group that was chosen is suspect only if it replaces another.
         others = [
             each for each in others if each.id == subscription.default_group or each.sink == str(subscription.sink)
         ]
@@ -31,14 +64,15 @@ def group_warnings(
         named = ", ".join(
             f"{each.id!r} ({each.source}{each.sink and f' into {each.sink}'})" for each in others[:GROUPS_NAMED_MAX]
         )
+        effect = "it may skip or repeat records" if subscription.has_chosen_group else "readers wait for your decision"
         yield (
             f"the group {group!r} is new, and its topic has been read by {named}. If this subscription replaces an "
-            f"earlier one, it may skip or repeat records. {_advice(others[0].id)}"
+            f"earlier one, {effect}. {_advice(others[0].id)}"
         )
 
 
 def _advice(group: str) -> str:
     return (
-        f'To continue where {group!r} stopped, set "{GROUP}" = "{group}" in the options of the subscription; see '
-        "docs/integrations/kafka.md#a-subscription-has-a-new-consumer-group"
+        f'To continue where {group!r} stopped, set "{GROUP}" = "{group}" in the options of the subscription; '
+        f"see {GUIDE}"
     )

@@ -63,6 +63,8 @@ class Subscription(msgspec.Struct, frozen=True):
     refused: str | Handler
     default_group: str
     """The group that the subscription has unless its options name one."""
+    has_chosen_group: bool
+    """Whether its options name a group, even if that is the default one."""
     stripped: frozenset[str]
     """The parts of a record, "key" and "value", that lose a schema registry's prefix."""
 
@@ -77,7 +79,11 @@ class Subscription(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name in logs and in `holdfast status`. The group distinguishes subscriptions of the same topic."""
-        return f"{self.source} ({GROUP} {self.group})"
+        return join_name(self.source, self.group)
+
+
+def join_name(source: str, group: str) -> str:
+    return f"{source} ({GROUP} {group})"
 
 
 def split_name(name: str) -> tuple[str, str]:
@@ -130,6 +136,7 @@ def subscription_of(id: str, source: object, sink: object, options: object, name
     refused = given.pop(REFUSED, WAIT)
     stripped = _parse_parts(given.pop(STRIP_OPTION, ""))
     default_group = id or f"holdfast-{topic}-{handler.service}-{handler.name}" + (namespace and f".{namespace}")
+    has_chosen_group = GROUP in given
     given.setdefault(GROUP, default_group)
     for name in _RESERVED:
         if name in given:
@@ -144,6 +151,7 @@ def subscription_of(id: str, source: object, sink: object, options: object, name
         from_oldest=from_oldest,
         refused=parse_refused(refused),
         default_group=default_group,
+        has_chosen_group=has_chosen_group,
         stripped=stripped,
     )
 

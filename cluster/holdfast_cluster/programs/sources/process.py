@@ -98,6 +98,7 @@ class Subscriptions:
         self._plan = plan
         self._fetch_plan = fetch_plan
         self._cluster = cluster
+        self._planned: tuple[Subscription, ...] = ()  # those of the file and of the cluster
         self._orphans: dict[str, tuple[str, Progress]] = {}  # by id: sources whose Kafka cluster is not configured
         self._readers: dict[str, tuple[Subscription, Mapping[str, str], Source, asyncio.Task[None]]] = {}
 
@@ -137,7 +138,8 @@ class Subscriptions:
         from holdfast_cluster.programs.sources.kafka.reader import TopicReader
 
         by_id, orphans = {}, {}
-        for item in desired:
+        self._planned = tuple(desired)
+        for item in self._planned:
             if item.cluster in clusters:
                 by_id[item.id] = item, clusters[item.cluster]
             else:
@@ -153,7 +155,8 @@ class Subscriptions:
         for id, (subscription, properties) in by_id.items():
             if id not in self._readers:
                 logger.info("reading %s into %s", subscription.source, subscription.sink)
-                reader = TopicReader(subscription, properties, self._cluster, self._token_callback(subscription))
+                callback = self._token_callback(subscription)
+                reader = TopicReader(subscription, properties, self._cluster, callback, lambda: self._planned)
                 self._readers[id] = subscription, properties, reader, asyncio.ensure_future(reader.run())
 
     def _token_callback(self, subscription: Subscription) -> str:

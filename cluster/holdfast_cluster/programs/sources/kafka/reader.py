@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Protocol
@@ -21,7 +22,7 @@ import msgspec
 from confluent_kafka import KafkaException, Message
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.core.config.kafka_groups import group_warnings
+from holdfast_cluster.core.config.kafka_groups import group_warnings, lost_groups, reason_to_wait
 from holdfast_cluster.core.config.kafka_subscription import SKIP, WAIT, Handler, Subscription, with_variables
 from holdfast_cluster.core.metrics import catalog as m
 from holdfast_cluster.core.metrics.catalog import Reading
@@ -51,6 +52,8 @@ FULL_FEED_SECONDS_MAX = 1.0
 RESUME_LOAD = 0.5
 RESTART_DELAY_SECONDS = 5.0
 LAST_SAVE_SECONDS_MAX = 2.0
+REPORT_WAIT_MS = 8_000
+"""How long a new group waits for the reports of another group's reader before it counts as blocked."""
 RECORD_ERROR_CODES = frozenset((BAD_REQUEST, TOO_LARGE))
 """Error codes that blame the record itself. After any other error, the handler may just not be registered yet."""
 
@@ -79,9 +82,16 @@ class TopicReader:
     """Reads one subscription until `run` is cancelled."""
 
     def __init__(
-        self, subscription: Subscription, properties: Mapping[str, str], cluster: Cluster, callback_name: str = ""
+        self,
+        subscription: Subscription,
+        properties: Mapping[str, str],
+        cluster: Cluster,
+        callback_name: str = "",
+        planned: Callable[[], Collection[Subscription]] = tuple,
     ) -> None:
-        """``callback_name`` is the token callback, which must come from the reader's own file."""
+        """``callback_name`` is the token callback, which must come from the reader's own file. ``planned`` returns all
+        subscriptions of that file and of the cluster."""
+        self._planned = planned
         self._callback_name = callback_name
         self.subscription = subscription
         self._properties = properties
@@ -93,6 +103,7 @@ class TopicReader:
         self._progress.standby = True  # until the group assigns a partition
         self._blocker = self._progress.blocker
         self._bookmarks = Bookmarks(subscription.name, cluster.sync_bookmarks)
+        self._group_blocker = Blocker(subscription.name)
         self._paused: set[TopicPartitionId] = set()
         self._refused: dict[TopicPartitionId, IngressError] = {}  # why feeds have begun to wait at a record
         self._has_warned_of_prefix = False
@@ -139,7 +150,7 @@ class TopicReader:
         member = self._member
         blockers = {} if member is None else dict(member.blockers)
         found = [f"{topic}[{number}]: {each.message}" for (topic, number), each in blockers.items() if each.message]
-        return [*found, self._bookmarks.blocker.message]
+        return [*found, self._bookmarks.blocker.message, self._group_blocker.message]
 
     # ------------------------------------------------------------ reading
 
@@ -154,12 +165,15 @@ class TopicReader:
                 GroupMember, self.subscription, properties, self._position, self._blocker, self._callback_name
             )
             self._member = member
-            saving = asyncio.ensure_future(self._bookmarks.save_regularly(member.bookmarks))
             try:
-                await self._forward_records(thread, member, await self._join(thread, member))
+                route = await self._join(thread, member)
+                saving = asyncio.ensure_future(self._bookmarks.save_regularly(member.bookmarks))
+                try:
+                    await self._forward_records(thread, member, route)
+                finally:
+                    saving.cancel()
             finally:
                 self._member, self._progress.standby = None, True
-                saving.cancel()
                 await self._leave(thread, member)
         finally:
             thread.close()
@@ -170,13 +184,29 @@ class TopicReader:
         """Join the group, and return the route. The start is fixed first: records written meanwhile are new."""
         if self._bookmarks.initial is None:
             self._bookmarks.initial = await thread.run(member.initial_bookmarks)
-        while await self._bookmarks.exchange({}) is None:  # noqa: ASYNC110 - a retry, not an event
-            await asyncio.sleep(RETRY_SECONDS)
-        for warning in group_warnings(self.subscription, self._properties, self._bookmarks.other_groups):
+        await self._wait_while_a_group_is_lost()
+        others = self._bookmarks.other_groups if self.subscription.has_chosen_group else ()
+        for warning in group_warnings(self.subscription, self._properties, others):
             logger.warning("%s: %s", self.subscription.source, warning)
         keyed = await self._cluster.is_keyed(self.subscription.sink.service, self._blocker)
         await thread.run(member.join)
         return Route.of(self.subscription, keyed=keyed)
+
+    async def _wait_while_a_group_is_lost(self) -> None:
+        """Make the first exchange of bookmarks, and repeat it while this group may replace another unasked."""
+        first_at = None
+        while True:
+            self._bookmarks.reset()
+            if await self._bookmarks.exchange({}) is not None:
+                first_at = first_at or time.monotonic()
+                waited_ms = 1_000 * (time.monotonic() - first_at)
+                lost = lost_groups(self.subscription, self._planned(), self._bookmarks.other_groups, waited_ms)
+                if not lost:
+                    self._group_blocker.clear()
+                    return
+                if silent := [each for each in lost if waited_ms > REPORT_WAIT_MS or not each.HasField("silent_ms")]:
+                    self._group_blocker.set(reason_to_wait(self.subscription, silent[0]))
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def _leave(self, thread: WorkerThread, member: GroupMember) -> None:
         """Save the bookmarks before leaving the group, so that the next reader finds them."""

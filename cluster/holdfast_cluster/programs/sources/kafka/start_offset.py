@@ -154,7 +154,8 @@ def _from_bookmark(log: PartitionLog, bookmark: pb.KafkaBookmark, from_oldest: b
         return msgspec.structs.replace(start, warning="Kafka has no offset for the group, so its bookmark is used")
     if relation is Relation.UNKNOWN:
         return Start(log.oldest, warning="the group's offset is gone, so the topic is assumed to have been re-created")
-    if from_oldest or _has_only_new_records(log, bookmark):
+    has_read_nothing = bookmark.initial or not bookmark.offset  # Otherwise the old records may be copies.
+    if (from_oldest and has_read_nothing) or _has_only_new_records(log, bookmark):
         return Start(log.oldest, warning="the Kafka cluster has changed, and the group has no offset in the new one")
     return Blocked(f"the Kafka cluster has changed, and the group has no offset in the new one: {_SET_OFFSETS}")
 

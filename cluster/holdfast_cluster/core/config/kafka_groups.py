@@ -38,10 +38,11 @@ def lost_groups(
     ]
 
 
-def reason_to_wait(subscription: Subscription, lost: pb.KafkaGroup) -> str:
+def reason_to_wait(subscription: Subscription, lost: Sequence[pb.KafkaGroup]) -> str:
+    choices = " or ".join(f'"{each.id}"' for each in lost[:GROUPS_NAMED_MAX])
     return (
-        f"its group is new, and the topic's group {lost.id!r} has lost its subscription. To continue where that one "
-        f'stopped, set "{GROUP}" = "{lost.id}" in the options of this subscription. To start anew, set "{GROUP}" = '
+        "its group is new, and an earlier group of its topic has lost its subscription. To continue where that one "
+        f'stopped, set "{GROUP}" = {choices} in the options of this subscription. To start anew, set "{GROUP}" = '
         f'"{subscription.group}"; see {GUIDE}'
     )
 

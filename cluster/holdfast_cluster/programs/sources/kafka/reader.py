@@ -205,7 +205,7 @@ class TopicReader:
                     self._group_blocker.clear()
                     return
                 if silent := [each for each in lost if waited_ms > REPORT_WAIT_MS or not each.HasField("silent_ms")]:
-                    self._group_blocker.set(reason_to_wait(self.subscription, silent[0]))
+                    self._group_blocker.set(reason_to_wait(self.subscription, silent))
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _leave(self, thread: WorkerThread, member: GroupMember) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import threading
+import time
 from contextlib import closing
 
 import pytest
@@ -203,6 +204,37 @@ async def test_the_step_of_an_interceptor_keeps_its_retries(jobs):
 async def test_a_crash_repeats_a_job(jobs):
     mailer = Mailer()
     assert (await status_of(jobs, mailer.task_of(jobs), crash_rate=1), mailer.mails) == ("succeeded", 2)
+
+
+async def test_a_job_that_always_crashes_its_worker_is_paused(jobs):
+    @jobs.task
+    async def export() -> None:
+        engine._driver.app.crash()
+        await asyncio.Event().wait()
+
+    async with Engine([jobs]) as engine:
+        job = await engine.send(export)
+        await engine.advance("1d")
+        assert (await job.status()).status == "paused"
+
+
+async def test_a_cancelled_job_that_raises_ends_as_cancelled(jobs, caplog):
+    has_begun = threading.Event()
+
+    @jobs.task
+    def export() -> None:
+        has_begun.set()
+        while not holdfast.step_cancelled():
+            time.sleep(0.005)
+        raise OSError
+
+    async with Engine([jobs]) as engine:
+        job = await engine.send(export)
+        await until(has_begun.is_set)
+        await job.cancel()
+        with pytest.raises(TerminalError, match=r"^cancelled$"):
+            await job.result()
+    assert "ERROR" not in [each.levelname for each in caplog.records]
 
 
 @pytest.mark.parametrize(

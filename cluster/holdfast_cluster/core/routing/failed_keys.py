@@ -9,6 +9,7 @@ from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.machine.ending.detailed_status import ending_of
 from holdfast_partition_processor.machine.invocation.calls import is_duplicate_request
 from holdfast_partition_processor.machine.invocation.dropped_starts import has_failed
+from holdfast_partition_processor.machine.reset import gathered_work
 from holdfast_partition_processor.model.command import HandlerType, Invoke
 from holdfast_partition_processor.model.features.ending import Ending
 from holdfast_partition_processor.model.invocation import Invocation
@@ -33,7 +34,7 @@ def refusal_message(holder: Invocation, call: Invoke) -> str:
     name, kind = encode_invocation_id(holder.id), holder.target.type
     key = "workflow key" if kind is HandlerType.WORKFLOW_RUN else "idempotency key"
     sentences = [f"nothing was started, because this {key} names {name}, which {how_it_ended(holder)}"]
-    if not holder.journal_purged and kind is not HandlerType.WORKFLOW_UPDATE:
+    if not (holder.journal_purged or kind is HandlerType.WORKFLOW_UPDATE or gathered_work.refusal(holder)):
         reset = f"call `{Notation.CALLS.reset(name)}` or run `{Notation.COMMANDS.reset(name)}`"
         sentences.append(f"To continue it after its finished steps, {reset}")
     if kind is not HandlerType.WORKFLOW_RUN:

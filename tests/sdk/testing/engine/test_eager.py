@@ -12,7 +12,7 @@ from threading import get_ident
 import pytest
 
 import holdfast
-from holdfast import IngressError, InvalidValue, Service, SyncClient, TerminalError, UsageError, needs, transaction_step
+from holdfast import IngressError, InvalidValue, Service, SyncClient, UsageError, needs, transaction_step
 from holdfast.testing import SyncEngine, eager
 
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from holdfast import IngressError, TerminalError
 from holdfast.codec import CODED_HEADER
+from holdfast_proto.features.refusals import Reason
 from tests.programs.operators import read_all
 from tests.programs.pairs import scenario as s
 from tests.programs.pairs.handlers import App, headers_of, name_in, schedule_options
@@ -208,7 +209,13 @@ class _Director:
             self._ids[call.name] = await self._send_in_scope(call, headers)
         else:
             options = {name: value for name in ("idempotency_key", "delay") if (value := getattr(call, name))}
-            self._ids[call.name] = (await self.rig.client.options(headers=headers, **options).send(handler, call)).id
+            try:
+                sent_id = (await self.rig.client.options(headers=headers, **options).send(handler, call)).id
+            except IngressError as error:
+                if error.reason != Reason.FAILED_KEY:
+                    raise
+                sent_id = error.invocation_id
+            self._ids[call.name] = sent_id
         self.history.invocations[call.name].ids.add(self._ids[call.name])
         self._readers[call.name] = asyncio.create_task(self._read(self._ids[call.name]))
 

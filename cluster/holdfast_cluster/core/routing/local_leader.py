@@ -247,7 +247,14 @@ class LocalLeader(RequestHolder):
             if self.processor.is_leading and is_duplicate(self.processor.storage, ingest.source, ingest.sequence):
                 self.processor.submit(ingest, partial(durable, True), failed)
                 return
+            if ingest.message.idempotency_key is not None or ingest.message.target.type is _WORKFLOW_RUN:
+                self.processor.submit(ingest, partial(self._on_keyed_record, ingest.message, durable), failed)
+                return
         self.processor.submit(ingest, durable, failed)
+
+    def _on_keyed_record(self, call: Invoke, durable: OnDurable) -> None:
+        holder = failed_keys.failed_holder(self.processor, call)
+        durable(False, b"" if holder is None else holder.id)
 
     def drop(self, request: Request) -> None:
         if request.number:

@@ -260,6 +260,7 @@ class Delivered(msgspec.Struct, frozen=True, array_like=True, tag=7):
     number: int
     durable: bool
     is_duplicate: bool = False
+    failed_holder: bytes = b""  # See `OnDurable`.
 
 
 Message: TypeAlias = Presence | Asked | Answered | LeaderUnavailable | Dropped | Delivery | Delivered

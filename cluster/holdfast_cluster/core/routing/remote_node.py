@@ -158,7 +158,7 @@ class RemoteNode(RequestHolder):
             case Delivery():
                 self._receive_delivery(message)
             case Delivered(number=number, durable=durable):
-                self._delivered(number, durable, message.is_duplicate)
+                self._delivered(number, durable, message.is_duplicate, message.failed_holder)
             case LeaderUnavailable(number=number, maybe_accepted=maybe_accepted, full=full):
                 request = self._requests_sent.pop(number, None)
                 if request is not None:
@@ -173,14 +173,14 @@ class RemoteNode(RequestHolder):
             case Presence():
                 self.presence = message
 
-    def _delivered(self, number: int, durable: bool, is_duplicate: bool = False) -> None:
+    def _delivered(self, number: int, durable: bool, is_duplicate: bool = False, failed_holder: bytes = b"") -> None:
         """Finish a delivery. A failure starts a new epoch, which separates the resent messages from those in flight."""
         sent = self._deliveries_sent.pop(number, None)
         if sent is None:
             return
         self._delivering_bytes -= sent.size
         if durable:
-            sent.durable(is_duplicate)
+            sent.durable(is_duplicate, failed_holder)
         else:
             self._epochs[sent.channel] = self._epochs.get(sent.channel, 0) + 1
             sent.failed()
@@ -210,8 +210,8 @@ class RemoteNode(RequestHolder):
             self._failed_epochs[channel] = max(epoch, self._failed_epochs.get(channel, -1))
             self.post(Delivered(number, durable=False))
 
-        def durable(is_duplicate: bool = False) -> None:
-            self.post(Delivered(number, durable=True, is_duplicate=is_duplicate))
+        def durable(is_duplicate: bool = False, failed_holder: bytes = b"") -> None:
+            self.post(Delivered(number, durable=True, is_duplicate=is_duplicate, failed_holder=failed_holder))
 
         if leader is None or leader is self or epoch <= self._failed_epochs.get(channel, -1):
             failed()

@@ -31,9 +31,12 @@ RETRY_SECONDS_MAX = 1.0
 
 
 class OnDurable(Protocol):
-    """Reports that a message is in its target's log. Only the records of producers are reported as duplicates."""
+    """Reports that a message is in its target's log. The arguments are only for the records of producers.
 
-    def __call__(self, is_duplicate: bool = False, /) -> None: ...
+    ``failed_holder`` is the id of the failed invocation that has the record's key, if it has started nothing for that.
+    """
+
+    def __call__(self, is_duplicate: bool = False, failed_holder: bytes = b"", /) -> None: ...
 
 
 class Courier(Protocol):
@@ -71,6 +74,8 @@ class OrderedSender:
         """The size of all messages that the target's log has taken; it stays 0 without ``bytes_max``."""
         self.last_duplicate = 0
         """The highest number that the target had passed before this sender first sent it; 0 if none is known."""
+        self.failed_holders: dict[int, bytes] = {}
+        """By sequence number, what `OnDurable` has reported. The caller removes the entries."""
         self._resent_through = 0  # Up to this number, a duplicate may stem from this sender's own retries.
         self._target = target
         self._courier = courier
@@ -132,9 +137,11 @@ class OrderedSender:
             self._failed(epoch)
         return epoch == self._epoch
 
-    def _durable(self, epoch: int, sequence: int, is_duplicate: bool = False) -> None:
+    def _durable(self, epoch: int, sequence: int, is_duplicate: bool = False, failed_holder: bytes = b"") -> None:
         if epoch != self._epoch:
             return
+        if failed_holder:
+            self.failed_holders[sequence] = failed_holder
         if is_duplicate and sequence > self._resent_through:
             self.last_duplicate = max(self.last_duplicate, sequence)
         size = self._in_flight.pop(sequence)[1]

@@ -9,6 +9,8 @@ import pytest
 
 from holdfast import Context, IngressError, Service, TerminalError, Workflow, WorkflowContext
 from holdfast.testing import Engine
+from holdfast_partition_processor.leader.processor import PartitionProcessor
+from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 
 backfills, shop = Workflow("backfills"), Service("shop")
 exported: list[int] = []
@@ -41,6 +43,11 @@ def export_one(hour: int) -> None:
 @shop.handler(debounce="1m", per="all")
 async def index(ctx: Context, version: int) -> None:
     await ctx.run(exported.append, version)
+
+
+@shop.handler
+async def relay(ctx: Context) -> None:
+    ctx.options(idempotency_key="k").send(export_one, 1)
 
 
 @pytest.fixture
@@ -116,3 +123,33 @@ async def test_a_superseded_call_has_not_failed(engine: Engine) -> None:
         await engine.advance("1s")
     await engine.advance("1h")
     assert exported == [2]
+
+
+async def test_an_import_lists_such_records_and_goes_on(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    first = await end_first_run(engine, "was cancelled")
+    for expected in ({1: first}, {}):  # The second import only repeats the records.
+        async with engine.ingest("months") as producer:
+            for offset, month in enumerate(("may", "june", "july")):
+                await producer.send(backfill[month], 1, offset=offset)
+        assert producer.failed_keys == expected
+    await engine.advance("1h")
+    assert exported == [0, 0, 0]
+    assert caplog.text.count(first) == 1
+
+
+async def with_dropped_starts(engine: Engine) -> list[str]:
+    await engine.call(relay)
+    await engine.advance("1m")
+    return [each.id async for each in engine.invocations(where="dropped_start_at IS NOT NULL")]
+
+
+async def test_only_the_report_waits_for_the_end_of_an_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(PartitionProcessor.__init__.__kwdefaults__, "format_min", PEER_FORMAT_MIN)
+    is_down[:] = [True]
+    async with Engine([shop]) as engine:
+        for _ in range(2):
+            assert await with_dropped_starts(engine) == []
+        with pytest.raises(IngressError) as refused:
+            await engine.send(export_one, 1, idempotency_key="k")
+        engine._driver.node._processor.raise_format(FORMAT_VERSION)
+        assert await with_dropped_starts(engine) == [refused.value.invocation_id]

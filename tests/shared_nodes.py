@@ -117,7 +117,10 @@ class Inspection:
         return sum(each.failed for each in own) >= FAILED_MIN
 
     def _remedy(self, trouble: pb.Trouble) -> Callable[[], object] | None:
-        """Return what ends a pause. Every other trouble ends with its cause."""
+        """Return what ends a pause or a dropped start. Every other trouble ends with its cause."""
+        if trouble.kind == pb.Trouble.DROPPED_START:
+            holder = pb.InvocationRequest(id=trouble.invocation_id)
+            return partial(self._call, trouble.namespace, "PurgeInvocation", holder)
         if trouble.kind == pb.Trouble.CLUSTER_PAUSED:
             return partial(self._call, "", "ResumeCluster", pb.ClusterPauseRequest())
         if trouble.kind == pb.Trouble.SERVICE_PAUSED:

@@ -538,10 +538,31 @@ Global___RecordDigests: _TypeAlias = RecordDigests  # noqa: Y015
 class IngestAck(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class FailedKeysEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     OFFSET_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     LAST_DROPPED_FIELD_NUMBER: _builtins.int
     LAST_COMPARED_FIELD_NUMBER: _builtins.int
+    FAILED_KEYS_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """all records up to this one are durable; after a lost connection, resume after it"""
     history: _builtins.str
@@ -550,6 +571,12 @@ class IngestAck(_message.Message):
     """The highest offset of this stream that is known to have started nothing, because the producer had reached it before."""
     last_compared: _builtins.int
     """the highest offset of this stream whose digests were found to be as before"""
+    @_builtins.property
+    def failed_keys(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """By offset, the records since the last acknowledgement that have started nothing because their key names work that has
+        failed, or was cancelled or killed. The values are the ids of that work.
+        """
+
     def __init__(
         self,
         *,
@@ -557,10 +584,11 @@ class IngestAck(_message.Message):
         history: _builtins.str = ...,
         last_dropped: _builtins.int | None = ...,
         last_compared: _builtins.int | None = ...,
+        failed_keys: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_compared", b"_last_compared", "_last_dropped", b"_last_dropped", "last_compared", b"last_compared", "last_dropped", b"last_dropped"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_compared", b"_last_compared", "_last_dropped", b"_last_dropped", "history", b"history", "last_compared", b"last_compared", "last_dropped", b"last_dropped", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_compared", b"_last_compared", "_last_dropped", b"_last_dropped", "failed_keys", b"failed_keys", "history", b"history", "last_compared", b"last_compared", "last_dropped", b"last_dropped", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_compared: _TypeAlias = _typing.Literal["last_compared"]  # noqa: Y015
     _WhichOneofArgType__last_compared: _TypeAlias = _typing.Literal["_last_compared", b"_last_compared"]  # noqa: Y015

@@ -71,6 +71,13 @@ class Producer:
         reached it; -1 if there is none. For a new sequence, any other value means that records were lost."""
         return self._stream.last_dropped
 
+    @property
+    def failed_keys(self) -> dict[int, str]:
+        """The offsets of the records that have started nothing because their workflow key names a run that has failed,
+        or was cancelled or killed, each with that run's id. After a lost connection, only ``holdfast status`` may know
+        of some."""
+        return self._stream.failed_keys.copy()
+
     def options(self, **options: Unpack[RecordOptions]) -> Record:
         """Return a record with the given options, ready to be sent::
 

@@ -98,7 +98,7 @@ class Connection(Protocol):
     ) -> None:
         """Send records until all are durable. After a broken stream, ``batches`` is called again for the unacknowledged
         ones. ``acknowledged`` gets the offset and the history of each `pb.IngestAck`, and ``dropped`` each one
-        that has ``last_dropped``.
+        that has ``last_dropped`` or ``failed_keys``.
         """
         ...
 

@@ -139,6 +139,7 @@ class RecordStream:
         self._seconds_max = seconds_max
         self._window = Window()
         self.last_dropped = -1
+        self.failed_keys: dict[int, str] = {}
         self._last_compared = -1  # See `pb.IngestAck`.
         self._digests = pb.RecordDigests()  # Those of the last added record.
         self._last = -1  # The offset of the last added record.
@@ -199,6 +200,15 @@ class RecordStream:
         await asyncio.wait([self._task])
         if not self._task.cancelled():
             self._task.exception()  # Mark it as retrieved: a sender has seen it, or another error ended the block.
+        if self.failed_keys:
+            logger.warning(
+                "producer %r has started nothing for %d of its records, because their keys name work that has failed, "
+                "or was cancelled or killed, such as offset %d and %s. producer.failed_keys lists them; reset that "
+                "work, or send it with rerun_failed=True",
+                self._producer,
+                len(self.failed_keys),
+                *min(self.failed_keys.items()),
+            )
         if self.last_dropped > self._last_compared:
             logger.warning(
                 "the cluster dropped records of producer %r, such as offset %d, as repeats, and could not compare "
@@ -270,7 +280,8 @@ class RecordStream:
         self._changed.set()
 
     def _dropped(self, ack: pb.IngestAck) -> None:
-        if not self._window.is_resent(ack.last_dropped):
+        self.failed_keys.update(sorted(ack.failed_keys.items()))
+        if ack.HasField("last_dropped") and not self._window.is_resent(ack.last_dropped):
             self.last_dropped = max(self.last_dropped, ack.last_dropped)
         if ack.HasField("last_compared"):
             self._last_compared = max(self._last_compared, ack.last_compared)

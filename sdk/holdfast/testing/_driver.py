@@ -462,7 +462,7 @@ class EngineConnection(Connection):
             for record in batch.records:
                 ack = await self._driver.ask("Ingest", pb.IngestBatch(producer=batch.producer, records=[record]))
                 acknowledged(record.offset, "")
-                if dropped is not None and ack.HasField("last_dropped"):
+                if dropped is not None and (ack.HasField("last_dropped") or ack.failed_keys):
                     dropped(ack)
 
     async def close(self) -> None:

@@ -104,6 +104,17 @@ def test_a_workflow_runs_once_per_key(real: RealNode, key: str) -> None:
     assert real.done("invocations", "attach", sent["invocation_id"]) == '"Episode, approved by Ada"'
 
 
+def test_a_send_fails_if_its_key_names_a_killed_run(real: RealNode, key: str) -> None:
+    killed = real.done("send", f"publish/{key}/run", '"Episode"')
+    real.done("invocations", "kill", killed)
+    again = real.cli("send", f"publish/{key}/run", '"Episode"')
+    assert (again.code, again.out) == (1, "")
+    assert f"holdfast invocations reset {killed}" in again.err
+    real.done("invocations", "reset", killed, "--yes")
+    real.done("call", f"publish/{key}/approve", '"Ada"')
+    assert real.done("invocations", "attach", killed) == '"Episode, approved by Ada"'
+
+
 def test_a_send_prints_the_id_to_attach_to(real: RealNode) -> None:
     result = real.cli("send", "greeter/greet", '"Ada"')
     assert (result.code, result.err) == (0, "")

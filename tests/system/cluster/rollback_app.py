@@ -140,9 +140,17 @@ async def accept(ctx: WorkflowSharedContext) -> None:
     await ctx.promise("accepted", bool).resolve(True)
 
 
+@jobs.handler
+async def bounce(ctx: Context) -> None:
+    raise TerminalError("no such address")
+
+
 @notices.main
 async def notify(ctx: WorkflowContext) -> list[int]:
-    """Give a promise a value whose copies exceed one page. Each order would be too slow with this."""
+    """Drop a start, and give a promise a value whose copies exceed one page. Each order would be too slow with this."""
+    with suppress(TerminalError):
+        await ctx.options(idempotency_key=ctx.key).call(bounce)
+    ctx.options(idempotency_key=ctx.key).send(bounce)
     waits = [ctx.promise("text", str).wait() for _ in range(3)]
     await ctx.promise("text", str).resolve("x" * 1_500_000)
     return [len(await each) for each in waits]

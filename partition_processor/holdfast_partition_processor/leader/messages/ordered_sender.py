@@ -28,6 +28,8 @@ from holdfast_proto.system.back_off import BackOff
 
 RETRY_SECONDS_MIN = 0.02
 RETRY_SECONDS_MAX = 1.0
+FAILED_HOLDERS_MAX = 16_384
+"""Twice the window of the SDK's producer. One that reads no acknowledgements finds the others among the troubles."""
 
 
 class OnDurable(Protocol):
@@ -140,7 +142,7 @@ class OrderedSender:
     def _durable(self, epoch: int, sequence: int, is_duplicate: bool = False, failed_holder: bytes = b"") -> None:
         if epoch != self._epoch:
             return
-        if failed_holder:
+        if failed_holder and len(self.failed_holders) < FAILED_HOLDERS_MAX:
             self.failed_holders[sequence] = failed_holder
         if is_duplicate and sequence > self._resent_through:
             self.last_duplicate = max(self.last_duplicate, sequence)

@@ -17,7 +17,7 @@ def short_and_long(name: str, short: object, long: object) -> pytest.MarkDecorat
 
 
 def quick_and_slow(seeds: Sequence[int], quick_count: int) -> list[object]:
-    """Return parameters of which `make test` runs the first few, and `make test-slow` the others."""
+    """Return parameters of which the first few are quick, and the others slow."""
     return [*seeds[:quick_count], *(pytest.param(seed, marks=pytest.mark.slow) for seed in seeds[quick_count:])]
 
 

@@ -5,7 +5,7 @@
 * ``slow`` is `make test-slow`: the folders and files below, and the tests that are marked ``slow`` or ``needs``.
 * ``long`` is `make test-long`: the tests that are marked ``long``, and the cases that ``sampled`` leaves out.
 
-``--tier NAME`` runs one tier, and ``--part NAME`` one of its parts, which takes about ten minutes on two cores.
+``--tier NAME`` runs one tier, and ``--part NAME`` one of its parts, which takes 5 to 15 minutes on two cores.
 """
 
 from __future__ import annotations
@@ -136,6 +136,7 @@ def _is_slow_path(path: Path, config: pytest.Config) -> bool:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier (see tests/tiers.py)")
     parser.addoption("--part", help="run only this part of the slow or the long tier")
+    parser.addoption("--sampled", type=int, default=1, metavar="N", help="treat unmarked tests as marked sampled(N)")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -157,20 +158,20 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return (collection_path.match("test_*.py") and _is_in_other_part(collection_path, config)) or None
 
 
-def _mark_unsampled_as_long(items: list[pytest.Item]) -> None:
+def _mark_unsampled_as_long(items: list[pytest.Item], default_stride: int) -> None:
     """Count from the last case, because lists of releases end with the previous one."""
     seen = Counter[str]()
     for item in reversed(items):
-        if (mark := item.get_closest_marker("sampled")) is not None and tier_of(item) == "slow":
-            function = item.nodeid.partition("[")[0]
-            if seen[function] % mark.args[0]:
+        if tier_of(item) != "long":
+            mark, function = item.get_closest_marker("sampled"), item.nodeid.partition("[")[0]
+            if seen[function] % (default_stride if mark is None else mark.args[0]):
                 item.add_marker(pytest.mark.long)
             seen[function] += 1
 
 
 @pytest.hookimpl(tryfirst=True)  # Before -m and -k select.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    _mark_unsampled_as_long(items)
+    _mark_unsampled_as_long(items, config.getoption("sampled"))
     if tier := config.getoption("tier"):
         selected = {item for item in items if tier_of(item) == tier and not _is_in_other_part(item.path, config)}
         config.hook.pytest_deselected(items=[item for item in items if item not in selected])

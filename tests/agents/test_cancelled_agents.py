@@ -204,6 +204,7 @@ SCENARIOS = {
 )
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.timeout(600)
+@pytest.mark.sampled(4)
 async def test_a_cancellation_leaves_no_work_half_done(name, replay, stride):
     with turn_model() as model:
         model.replies["plan"] = [calling(("weather", "Rome"), ("fare", "Rome")), calling(("book", "Rome"))]

@@ -55,9 +55,9 @@ class Reader:
 
 
 @pytest.mark.slow(40)
-@pytest.mark.parametrize("victims", ["app and node", "node"])
+@pytest.mark.parametrize("victims", ["node", "app and node"])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(6)
 async def test_nothing_that_has_finished_runs_again(framework, victims, tmp_path):
     script, ledger = Trip(), tmp_path / "ledger"
     ledger.touch()

@@ -21,6 +21,7 @@ ITEMS = ["gin", "rum", "tea"]
 
 @pytest.mark.slow(10)
 @pytest.mark.parametrize("restarts_node", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
 async def test_waiting_runs_keep_their_baskets_when_another_worker_has_joined(tmp_path, restarts_node):
     service, approvals = Service("shop"), {}
 

@@ -24,7 +24,7 @@ def finish(host, parts, rules, ids):
 
 
 @pytest.mark.parametrize("version", PARTS)
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 def test_the_work_of_a_killed_node_is_finished(version, tmp_path):
     unpack(archive_of(f"agents-{version}"), tmp_path)
     with AgentHost(tmp_path, RECORDED_AT + timedelta(minutes=30)) as host:

@@ -35,6 +35,7 @@ each_framework = pytest.mark.parametrize("framework", ["pydantic_ai", "openai_ag
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.sampled(3)
 async def test_values_effects_and_requests_are_those_of_the_agent_without_the_adapter(name):
     async with serving(name, is_durable=False) as (run, observed):
         await run()

@@ -439,6 +439,7 @@ async def following_up(trial, patch, folder):
         *(pytest.param(name, "always", 1, marks=pytest.mark.long) for name in SCENARIOS),
     ],
 )
+@pytest.mark.sampled(3)
 async def test_a_cancellation_leaves_no_work_half_done(name, replay, stride, monkeypatch, tmp_path):
     async def play(trial):
         folder = Path(tempfile.mkdtemp(dir=tmp_path))

@@ -34,6 +34,7 @@ def test_it():
 
 
 @pytest.mark.needs("git history")
+@pytest.mark.long
 def test_the_changes_of_the_branch_are_selected_whether_committed_or_not(tmp_path: Path) -> None:
     def git(*arguments: str) -> None:
         settings = ("-c", "user.name=Ada", "-c", "user.email=ada@example.com", "-c", "commit.gpgsign=false")
@@ -90,6 +91,7 @@ def test_only_descendants_freeze_and_one_that_was_stopped_stays_so(monkeypatch: 
 
 @on_linux
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_test_that_cannot_bear_a_freeze_fails_the_command(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILS_WHEN_CONTINUED)
     command = [sys.executable, "-m", "tests.freezing", "--", "--rootdir", str(tmp_path), str(tmp_path)]

@@ -41,6 +41,7 @@ def test_missing(): ...
 @pytest.mark.needs("openssl")
 def test_long(): ...
 """
+SAMPLED = "@pytest.mark.sampled(3)"
 
 
 def outcomes(project: Path, *options: str) -> dict[str, str]:
@@ -54,6 +55,7 @@ def outcomes(project: Path, *options: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_tiers_partition_the_tests(tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "openssl").touch(0o755)
@@ -75,14 +77,26 @@ def test_the_tiers_partition_the_tests(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_long_tier_has_the_cases_that_a_sample_leaves_out(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("folder", "tier", "mark", "option"),
+    [
+        ("ui", "slow", "@pytest.mark.sampled(3)", 1),
+        ("log", "quick", "@pytest.mark.sampled(3)", 2),
+        ("ui", "slow", "", 3),
+    ],
+    ids=["slow", "quick", "option"],
+)
+def test_the_long_tier_has_the_cases_that_a_sample_leaves_out(
+    folder: str, tier: str, mark: str, option: int, tmp_path: Path
+) -> None:
     (tmp_path / "pytest.ini").touch()
-    (tmp_path / "tests" / "ui").mkdir(parents=True)
-    (tmp_path / "tests" / "ui" / "test_it.py").write_text(
-        "import pytest\n@pytest.mark.sampled(3)\n@pytest.mark.parametrize('n', range(5))\ndef test_case(n): ..."
+    (tmp_path / "tests" / folder).mkdir(parents=True)
+    (tmp_path / "tests" / folder / "test_it.py").write_text(
+        f"import pytest\n{mark}\n@pytest.mark.parametrize('n', range(5))\ndef test_case(n): ..."
     )
-    assert list(outcomes(tmp_path, "--tier", "slow")) == ["ui case[1]", "ui case[4]"]
-    assert list(outcomes(tmp_path, "--tier", "long")) == ["ui case[0]", "ui case[2]", "ui case[3]"]
+    for selected, cases in ((tier, (1, 4)), ("long", (0, 2, 3))):
+        found = outcomes(tmp_path, "--tier", selected, f"--sampled={option}")
+        assert list(found) == [f"{folder} case[{case}]" for case in cases]
 
 
 def test_the_slow_folders_exist() -> None:

@@ -51,6 +51,7 @@ EXPECTED = {
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_summary_explains_a_timeout_a_fatal_signal_an_exit_and_a_kill(tmp_path):
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "test_it.py").write_text(TESTS)

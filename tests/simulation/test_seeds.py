@@ -67,7 +67,7 @@ def check(verdict: Verdict) -> None:
 @pytest.mark.parametrize(
     "seed", quick_and_slow([*range(10), 2_583_897_170, 156_798_904, 156_799_028, 1_454_497_201], 2)
 )
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 def test_a_fixed_seed_violates_no_invariant(seed: int) -> None:
     check(run(draw_plan(seed, STEPS)))
 

@@ -161,6 +161,7 @@ def in_bursts() -> Iterator[int]:
     [(ONE_NODE, None), (ONE_NODE, in_bursts), (ONE_NODE, lambda: cycle(range(3))), (THREE_NODES, None)],
     ids=["one partition", "bursts", "changing partitions", "three nodes"],
 )
+@pytest.mark.sampled(3)
 def test_a_loop_takes_one_sync_for_each_send_and_no_job_starts_later(monkeypatch, settings, partitions, app_seconds):
     def measure() -> tuple[float, list[float]]:
         rig = Rig(settings, app_seconds)
@@ -275,6 +276,7 @@ def test_concurrent_senders_take_no_longer(monkeypatch):
 
 @pytest.mark.parametrize("turn_seconds", [0.0002, 0.001, 0.003, 0.005, 0.006])
 @pytest.mark.parametrize("settings", [ONE_NODE, THREE_NODES], ids=["one node", "three nodes"])
+@pytest.mark.sampled(7)
 def test_an_irregular_loop_over_all_leaders_takes_no_longer(monkeypatch, settings, turn_seconds):
     """Sends with idempotency keys go to any partition, so each of three nodes sees only some of them."""
 
@@ -310,6 +312,7 @@ def test_a_node_that_stops_after_a_loop_keeps_the_ends_of_its_jobs():
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.sampled(2)
 def test_loops_lose_no_job_when_leaders_move_and_the_app_crashes(seed):
     rng = random.Random(seed)
     settings = replace(THREE_NODES, disk_ms=2, network_ms=0.2, endpoint_ms=0.2, attempts_max=rng.choice((2, 1_000)))

@@ -12,6 +12,7 @@ from tests.durations import quick_and_slow
 
 
 @pytest.mark.parametrize("seed", quick_and_slow([*range(5)], 2))
+@pytest.mark.sampled(2)
 def test_no_invariant_depends_on_prompt_deliveries(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[bool] = []
     pause_deliveries = Replica.pause_deliveries

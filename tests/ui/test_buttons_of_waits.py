@@ -344,6 +344,7 @@ def is_first_to_offer(kind: str, label: str) -> bool:
 
 @short_and_long("presses_all", False, True)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.sampled(5)
 def test_each_button_does_what_it_says(site, page, kind, presses_all):
     """The short run checks the offer of each kind, but presses a button that several kinds share only for the first."""
     begin, actions = KINDS[kind]
@@ -365,6 +366,7 @@ def test_each_button_does_what_it_says(site, page, kind, presses_all):
         is_used = label not in LEAVE_IT_WAITING
 
 
+@pytest.mark.long
 def test_a_run_shows_its_patch_its_finished_timeout_and_a_second_click(site, page, tmp_path):
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     run = start(site, "loan/L1/lend", "updates").waits_for("updates")
@@ -394,6 +396,7 @@ def test_a_run_shows_its_patch_its_finished_timeout_and_a_second_click(site, pag
     page.screenshot(path=tmp_path / "second-click.png")
 
 
+@pytest.mark.long
 def test_the_list_names_what_can_be_acted_on_before_a_timer(site, page, tmp_path):
     for wakes_early in (True, False):
         start(site, "waits/nap", wakes_early).becomes(status="suspended")
@@ -406,6 +409,7 @@ def test_the_list_names_what_can_be_acted_on_before_a_timer(site, page, tmp_path
     assert waits.startswith("waits for signal 'go'; a timer in 1")
 
 
+@pytest.mark.long
 def test_resuming_a_suspended_invocation_is_not_said_to_end_its_wait(site, page, tmp_path):
     run = start(site, "waits/suspended").becomes(status="suspended")
     open_page(page, site, f"invocations/{run.id}")
@@ -425,6 +429,7 @@ def test_the_advice_to_set_a_result_is_copied_as_a_whole_command(site, page, tmp
     page.screenshot(path=tmp_path / "set-result.png")
 
 
+@pytest.mark.long
 def test_the_timeline_tells_a_rejected_update_from_an_accepted_one(site, page, tmp_path):
     run = start(site, "loan/L2/lend", "updates").waits_for("updates")
     for who in ("nobody", "ann"):
@@ -438,6 +443,7 @@ def test_the_timeline_tells_a_rejected_update_from_an_accepted_one(site, page, t
     page.screenshot(path=tmp_path / "rejected.png")
 
 
+@pytest.mark.long
 def test_an_id_with_a_hyphen_is_abbreviated_as_a_whole(site, page):
     open_page(page, site, "invocations")
     shown = "async text => (await import('/ui/parts.js')).richText(text).filter(one => typeof one === 'string')"
@@ -459,6 +465,7 @@ OVERLAPS = """() => {
 
 
 @pytest.mark.parametrize("width", [1300, 1000])
+@pytest.mark.long
 def test_the_labels_of_the_time_axis_do_not_overlap(site, page, tmp_path, width):
     run = start(site, "waits/sleep").waits_for("sleep")
     [row] = run.rows("created_at", "sys_invocation", f"id = '{run.id}'")

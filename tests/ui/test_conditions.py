@@ -29,6 +29,7 @@ def test_a_failed_step_and_a_failed_end_look_failed(node, payments, page):
     assert "so far" not in page.locator(".timeline").inner_text()
 
 
+@pytest.mark.long
 def test_a_paused_invocation_marks_its_step_and_its_service(node, payments, page):
     payments.register(fixed=False)
     paused = send(node, f"{payments.name}/pay", "CHF")
@@ -41,6 +42,7 @@ def test_a_paused_invocation_marks_its_step_and_its_service(node, payments, page
         assert not page.locator(f"{selector} .state.completed").count()
 
 
+@pytest.mark.long
 def test_an_expired_stream_is_named_as_such(node, page):
     open_page(page, node, f"invocations/{send(node, 'desk/announce', 'closing')}")
     wait_for_text(page, "The stream has expired")
@@ -51,6 +53,7 @@ def test_an_expired_stream_is_named_as_such(node, page):
     assert not page.get_by_label("Stream").count()
 
 
+@pytest.mark.long
 def test_a_failing_backup_appears_on_home(page, tmp_path):
     (tmp_path / "file").touch()
     node = start_node(tmp_path, "--set", f"backup.url=file://{tmp_path}/file/store", "--set", "node.partitions=1")

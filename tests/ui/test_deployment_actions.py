@@ -113,6 +113,7 @@ def test_a_setting_is_overridden_and_the_openapi_document_is_saved(node, payment
     assert json.loads(saved.value.path().read_text()) == node.json("services", "openapi", payments.name)
 
 
+@pytest.mark.long
 def test_the_fallback_of_a_failing_release_is_not_called_unused(node, payments, page):
     old, new = f"{payments.name}-1", f"{payments.name}-2"
     payments.start_worker(old)

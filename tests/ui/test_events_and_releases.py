@@ -80,6 +80,7 @@ def test_an_item_links_to_its_batch(desk, page):
     wait_for_text(page.locator("section.value"), '"b"')
 
 
+@pytest.mark.long
 def test_an_unconsumed_message_is_not_shown_as_a_run(desk, page):
     order = send(desk, "orders/o-3/fulfil")
     wait_for_status(desk, order, "suspended")
@@ -93,6 +94,7 @@ def test_an_unconsumed_message_is_not_shown_as_a_run(desk, page):
     assert (page.get_by_role("link", name=order).count(), page.locator(".timeline").count()) == (1, 0)
 
 
+@pytest.mark.long
 def test_a_failure_shows_the_work_that_stands_and_leads_to_its_worker(desk, page):
     open_page(page, desk, f"invocations/{send(desk, 'desk/charge')}")
     wait_for_text(page, "was not undone: a saga has committed")
@@ -121,6 +123,7 @@ def test_an_id_leads_to_its_namespace_and_an_unknown_namespace_is_reported(desk,
         worker.kill()
 
 
+@pytest.mark.long
 def test_a_version_shows_its_queue(desk, page):
     for _ in range(9):
         send(desk, "desk/hang")
@@ -134,6 +137,7 @@ def test_a_version_shows_its_queue(desk, page):
 
 
 @pytest.mark.discards_work
+@pytest.mark.long
 def test_a_crashing_release_offers_a_rollback(desk, page):
     def is_crashing() -> bool:
         return any(each["kind"] == "release_crashing" for each in http(desk.admin, "GET", "/troubles").json["troubles"])

@@ -28,6 +28,7 @@ def own(tmp_path_factory):
         node.process.stop()
 
 
+@pytest.mark.long
 def test_a_tasks_attempts_are_those_of_its_retry_policy_on_every_page(own, page):
     expected = {"gives_up": ("completed", 5), "pauses": ("paused", 5), "pauses_late": ("paused", 14)}
     jobs = {name: send(own, f"jobs/{name}") for name in expected}
@@ -66,6 +67,7 @@ def test_a_failure_names_its_repair_and_then_links_to_its_new_run(own, page):
     page.wait_for_url(f"**/invocations/{failed}")
 
 
+@pytest.mark.long
 def test_the_pages_leave_out_the_runs_that_a_restart_has_taken_over(own, page):
     def remaining():
         open_page(page, own)
@@ -97,6 +99,7 @@ def test_the_pages_leave_out_the_runs_that_a_restart_has_taken_over(own, page):
     assert {row["id"] for row in reset["rows"]} == {bystander, copies[1]}
 
 
+@pytest.mark.long
 def test_a_deployment_counts_its_stranded_invocations_although_none_is_pinned_to_it(own, page):
     [deployment] = own.json("deployments", "list")["deployments"]
     trouble = pb.Trouble(kind=pb.Trouble.STRANDED, invocations=3, address="worker://1", deployment_id=deployment["id"])

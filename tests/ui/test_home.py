@@ -52,6 +52,7 @@ def opened(page, key):
     return line
 
 
+@pytest.mark.long
 def test_each_trouble_is_one_line_on_a_laptop_and_fits_a_phone(page, lines):
     assert lines.locator(".level").all_inner_texts() == ["error"] * 4 + ["warning"] * 10 + ["hold"] * 6
     assert len(set(lines.evaluate_all("all => all.map(one => one.dataset.key)"))) == 20
@@ -74,6 +75,7 @@ def test_each_trouble_is_one_line_on_a_laptop_and_fits_a_phone(page, lines):
     assert not page.locator(".command", has_text="cluster pause").count(), "an app's error is no advice"
 
 
+@pytest.mark.long
 def test_a_refresh_keeps_the_lines_the_focus_and_the_selection(node, page, lines):
     line = opened(page, "paused europe payments/refund 500")
     line.locator(".opened > p").evaluate(
@@ -109,6 +111,7 @@ def test_the_command_and_the_button_of_a_line_reach_its_namespace(page, lines):
     page.get_by_role("button", name="Resume 2 invocations").wait_for()
 
 
+@pytest.mark.long
 def test_the_failure_rate_omits_cancellations_and_shows_failing_attempts(node, page, lines):
     figure = page.locator("figure", has_text="Failed")
     wait_for_text(figure, "every attempt of 2 handlers fails")
@@ -122,6 +125,7 @@ def test_the_failure_rate_omits_cancellations_and_shows_failing_attempts(node, p
     assert figure.locator("strong").inner_text() == "100 %"
 
 
+@pytest.mark.long
 def test_a_failing_release_has_no_tick(node, page):
     errors = [each for each in troubles_of(node) if each["severity"] == "error"]
     assert all(each["deployment_id"] for each in errors)
@@ -140,6 +144,7 @@ def test_a_failing_release_has_no_tick(node, page):
         assert page.locator(".cards header .state").get_attribute("class") == f"state {look}"
 
 
+@pytest.mark.long
 def test_a_held_invocation_leads_to_its_audit_record(node, page):
     for handler, search, record in (
         ("payments/refund", "inv_", "PauseInvocation"),
@@ -151,6 +156,7 @@ def test_a_held_invocation_leads_to_its_audit_record(node, page):
         wait_for_text(page.locator(".audit table"), record)
 
 
+@pytest.mark.long
 def test_the_line_of_a_hold_leads_to_its_audit_records(node, page):
     for key, label, record in (
         ("paused  payments/refund held", "Audit log of pauses", "PauseInvocation"),
@@ -161,6 +167,7 @@ def test_the_line_of_a_hold_leads_to_its_audit_records(node, page):
         wait_for_text(page.locator(".audit table"), record)
 
 
+@pytest.mark.long
 def test_the_badge_omits_holds_and_a_failing_line_names_its_workers(page, lines):
     assert page.locator("#nav .count.is-error").inner_text() == "14"
     opened(page, "failing  payments/charge").get_by_role("link", name="1 of 1 worker of v42").click()
@@ -187,6 +194,7 @@ def test_home_reads_no_rows_of_a_large_table(node, page):
     wait_for_text(page.locator(".remaining"), "000 stored runs did not succeed")
 
 
+@pytest.mark.long
 def test_the_cluster_page_shows_the_release_and_the_free_disk(node, page):
     open_page(page, node, "cluster")
     assert page.locator("td.release").inner_text() == VERSION

@@ -62,7 +62,7 @@ def advance(node):
 
 
 @pytest.mark.parametrize("chains", [3, 101], ids=["directly", "by a job"])
-@pytest.mark.sampled(2)
+@pytest.mark.long
 def test_a_runaway_outlives_a_kill_and_is_then_ended(node, page, chains):
     for _ in range(chains):
         send(node, "crawl/visit")
@@ -95,6 +95,7 @@ def test_a_runaway_outlives_a_kill_and_is_then_ended(node, page, chains):
     assert node.json("services", "resume", "crawl") == {"changed": False}
 
 
+@pytest.mark.long
 def test_times_in_a_message_fit_their_sentence(node, page):
     open_page(page, node)
     texts = page.evaluate("""async () => {
@@ -161,6 +162,7 @@ def test_a_key_of_dots_is_called_and_opened(node, page, key):
 
 
 @pytest.mark.discards_work
+@pytest.mark.long
 def test_a_backlog_names_the_full_workers_and_ends_with_another_one(node, page, request):
     def start_worker(seconds):
         environment = {"HOLDFAST_CONNECT": node.address, "HOLDFAST_VERSION": "v1", "HOLDFAST_CONCURRENCY": "1"}
@@ -184,6 +186,7 @@ def test_a_backlog_names_the_full_workers_and_ends_with_another_one(node, page, 
     eventually(lambda: len(unfinished(node, "videos")) <= 1, "only the slow worker's call is left")
 
 
+@pytest.mark.long
 def test_a_lost_quorum_names_the_nodes_and_ends_when_one_returns(cluster, node, page):
     def get(route):
         # The limit is below the 30 s for which a request waits for an election.

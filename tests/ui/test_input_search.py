@@ -67,6 +67,7 @@ def test_a_call_is_found_by_its_argument_and_only_the_matches_are_purged(shop: R
     eventually(lambda: rows_of(page) == {wanted}, "the dialog leads to the search")
 
 
+@pytest.mark.long
 def test_inputs_share_a_column_that_shows_a_match_far_from_their_start(shop: RealNode, page: Any, tmp_path: Path):
     text = f"{'lorem ipsum ' * 100}for (Zoë+co) in Oslo"
     calls = {send(shop, "desk/echo", text), send(shop, "stock/lamp/offer", text)}

@@ -40,6 +40,7 @@ def test_resume_suggests_the_latest_deployment_and_shows_what_happened(node, pay
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(101, marks=pytest.mark.long)], ids=["directly", "as a job"])
+@pytest.mark.long
 def test_a_remedy_says_that_it_has_left_work_whose_code_differs(node, payments, page, count):
     old = payments.register(fixed=False)
     misfit, *others = [send(node, f"{payments.name}/pay", each) for each in ("gold", *["EUR"] * count)]
@@ -80,6 +81,7 @@ def test_a_restart_and_a_reset_from_a_step_offer_the_deployment(node, payments, 
     assert wait_for_status(node, failed, "completed")["output"] == "printed"
 
 
+@pytest.mark.long
 def test_a_reset_repeats_only_the_failed_steps(node, payments, page):
     payments.register(fixed=False)
     failed = send(node, f"{payments.name}/close_all")
@@ -175,6 +177,7 @@ def test_a_call_is_sent_with_a_delay_and_an_idempotency_key(node, page):
     assert wait_for_status(node, page.url.rpartition("/")[2], "scheduled")["invocation"]["idempotency_key"] == key
 
 
+@pytest.mark.long
 def test_a_held_invocation_offers_to_hold_its_open_call_and_home_shows_what_a_kill_leaves(node, page):
     order = send(node, "checkout/place", {"customer": "Ada", "city": "Longyearbyen", "items": ["lamp"]})
     open_page(page, node, f"invocations/{order}")

@@ -22,6 +22,7 @@ def shown(page: Any) -> str:
     return text
 
 
+@pytest.mark.long
 def test_the_page_resumes_the_stream_after_the_server_is_killed(tmp_path: Path, page: Any) -> None:
     with create(tmp_path) as site:
         site.start_node()

@@ -20,6 +20,7 @@ def leaderless(page):
     page.unroute_all(behavior="ignoreErrors")
 
 
+@pytest.mark.long
 def test_home_does_not_wait_for_the_deployments(node, leaderless):
     requested = []
     leaderless.route("**/api/deployments*", lambda route: requested.append(route))
@@ -28,6 +29,7 @@ def test_home_does_not_wait_for_the_deployments(node, leaderless):
     assert not requested
 
 
+@pytest.mark.long
 def test_an_outage_counts_as_one_problem(node, page):
     lost = {"name": "node-2", "alive": False, "state": "active", "fabric_address": "127.0.0.1:1"}
     troubles = [{"kind": kind} for kind in ("no_leader", "no_coordinator", "node_down")]
@@ -37,6 +39,7 @@ def test_an_outage_counts_as_one_problem(node, page):
 
 
 @pytest.mark.parametrize(("name", "requests"), [("invocations", "/api/invocations"), ("objects", "/api/query")])
+@pytest.mark.long
 def test_a_list_that_lacks_partitions_does_not_claim_to_be_empty(node, page, name, requests):
     headers = {"x-holdfast-missing-partitions": "0"}
     page.route(lambda url: requests in url, lambda route: route.fulfill(json={"rows": []}, headers=headers))
@@ -46,6 +49,7 @@ def test_a_list_that_lacks_partitions_does_not_claim_to_be_empty(node, page, nam
     page.unroute_all(behavior="ignoreErrors")
 
 
+@pytest.mark.long
 def test_a_page_that_waits_or_fails_names_the_cause(node, leaderless):
     held = []
     leaderless.route("**/api/query", lambda route: None)

@@ -56,6 +56,7 @@ def test_each_page_shows_its_content(shop: RealNode, page: Any, path: str, texts
         wait_for_text(page, text)
 
 
+@pytest.mark.long
 def test_the_home_page_lists_the_handlers_that_have_recently_completed_calls(shop: RealNode, page: Any) -> None:
     # The page shows the last 15 minutes, and the shared shop may be older. The busiest handlers are listed.
     for _ in range(20):
@@ -65,6 +66,7 @@ def test_the_home_page_lists_the_handlers_that_have_recently_completed_calls(sho
 
 
 @pytest.mark.discards_work
+@pytest.mark.long
 def test_long_names_make_no_page_wider_than_the_window(shop: RealNode, page: Any) -> None:
     key = "k" * 250
     for _ in range(5):
@@ -98,6 +100,7 @@ def test_the_invocation_page_shows_steps_calls_logs_and_attributes(shop: RealNod
     assert page.locator(".rows tbody tr").count() == 1
 
 
+@pytest.mark.long
 def test_a_column_header_sorts_the_list(shop: RealNode, page: Any) -> None:
     open_page(page, shop, "invocations")
     page.get_by_role("button", name="Attempts").click()
@@ -110,6 +113,7 @@ def test_a_column_header_sorts_the_list(shop: RealNode, page: Any) -> None:
     eventually(lambda: max(tries()[1:]) > 1 and tries() == sorted(tries(), reverse=True), "those with most tries first")
 
 
+@pytest.mark.long
 def test_the_invocation_page_names_the_calling_service(shop: RealNode, page: Any) -> None:
     order = send(shop, "checkout/place", {"customer": "Ida", "city": "Oslo", "items": []})
     statement = f"SELECT id FROM sys_invocation WHERE invoked_by_id = '{order}'"
@@ -138,6 +142,7 @@ def test_a_paused_invocation_shows_its_cause_and_can_be_resumed_killed_and_purge
     assert shop.cli("invocations", "describe", bill).code == 3
 
 
+@pytest.mark.long
 def test_a_bulk_action_runs_after_a_preview(shop: RealNode, page: Any) -> None:
     asleep = [send(shop, f"refund/bulk-{number}/run", 1) for number in range(3)]
     open_page(page, shop, "invocations?target=refund/bulk-")
@@ -151,6 +156,7 @@ def test_a_bulk_action_runs_after_a_preview(shop: RealNode, page: Any) -> None:
         eventually(lambda: "409" in shop.done("invocations", "describe", each), "it is cancelled")  # noqa: B023
 
 
+@pytest.mark.long
 def test_a_handler_is_called_from_a_form_and_restarted_from_a_step(shop: RealNode, page: Any) -> None:
     open_page(page, shop, "services/checkout/place")
     page.get_by_label("customer").fill("Noor")
@@ -185,6 +191,7 @@ def test_a_failed_invocation_is_reset_after_a_preview_and_links_to_its_earlier_r
     assert not page.get_by_role("button", name="Reset…").count()
 
 
+@pytest.mark.long
 def test_state_is_edited_after_a_preview_of_the_difference(shop: RealNode, page: Any) -> None:
     send(shop, "stock/spoon/reserve", 1)
     eventually(lambda: shop.done("state", "get", "stock", "spoon"), "it has state")
@@ -300,6 +307,7 @@ def hold_changes(page: Any) -> Callable[[], None]:
     return notify
 
 
+@pytest.mark.long
 def test_scrolling_shows_every_invocation(shop: RealNode, page: Any) -> None:
     """No row is skipped although the first rows are purged and new invocations start."""
     ids = open_list(page, shop, "scrolled", 330)
@@ -315,6 +323,7 @@ def test_scrolling_shows_every_invocation(shop: RealNode, page: Any) -> None:
     assert any(" OR id > " in one for one in requested)
 
 
+@pytest.mark.long
 def test_no_rows_fall_between_two_pages_that_are_reached_at_once(shop: RealNode, page: Any) -> None:
     """The first page's start is known from before a purge; an offset for the second would skip as many rows as went."""
     hold_changes(page)
@@ -326,6 +335,7 @@ def test_no_rows_fall_between_two_pages_that_are_reached_at_once(shop: RealNode,
     assert rows == ids[first : first + len(rows)]
 
 
+@pytest.mark.long
 def test_the_oldest_are_reached_when_a_purge_leaves_a_count_of_whole_pages(shop: RealNode, page: Any) -> None:
     notify = hold_changes(page)
     ids = open_list(page, shop, "whole", 205)
@@ -343,6 +353,7 @@ def test_the_oldest_are_reached_when_a_purge_leaves_a_count_of_whole_pages(shop:
     eventually(lambda: ids[-1] in rendered_ids(page), "the oldest")
 
 
+@pytest.mark.long
 def test_a_slow_refresh_leaves_no_blank_rows_where_one_has_scrolled_meanwhile(shop: RealNode, page: Any) -> None:
     notify = hold_changes(page)
     ids = open_list(page, shop, "overtaken", 160)
@@ -367,6 +378,7 @@ def test_a_slow_refresh_leaves_no_blank_rows_where_one_has_scrolled_meanwhile(sh
     eventually(lambda: ids[130] in rendered_ids(page), "the second page again")
 
 
+@pytest.mark.long
 def test_home_shows_the_line_that_strands_invocations(shop: RealNode, page: Any) -> None:
     reason = 'in version 42: recorded: run "charge" (orders.py:12, in fulfil) now: run "bill" (orders.py:12, in fulfil)'
     trouble = pb.Trouble(kind=pb.Trouble.STRANDED, service="orders", handler="fulfil", invocations=2, reason=reason)
@@ -377,6 +389,7 @@ def test_home_shows_the_line_that_strands_invocations(shop: RealNode, page: Any)
     assert "deployment=dp_41" in page.get_by_role("link", name="Show the calls").get_attribute("href")
 
 
+@pytest.mark.long
 def test_the_search_dialog_finds_an_object(shop: RealNode, page: Any) -> None:
     open_page(page, shop)
     wait_for_text(page, "Needs attention")
@@ -387,6 +400,7 @@ def test_the_search_dialog_finds_an_object(shop: RealNode, page: Any) -> None:
     page.wait_for_url("**/ui/objects/stock/samovar")
 
 
+@pytest.mark.long
 def test_a_journal_of_ten_thousand_entries_opens_with_its_first_part(shop: RealNode, page: Any) -> None:
     long = shop.done("send", "stock/beans/tally", "10000")
     eventually(lambda: shop.json("invocations", "describe", long) and True, "it is there")

@@ -30,6 +30,7 @@ serve([jobs], data_dir="data", ui_port=0)
 
 @pytest.mark.timeout(2 * SECONDS_MAX)
 @pytest.mark.parametrize("size", [500, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_a_job_is_found_by_its_argument_and_repaired(page, tmp_path, request, size):
     (tmp_path / "worker.py").write_text(SITE)
     site = Process("site", [sys.executable, "worker.py"], tmp_path / "site.log", cwd=tmp_path)

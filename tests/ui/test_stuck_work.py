@@ -48,6 +48,7 @@ def assert_succeeds(node: RealNode, invocation_id: str) -> None:
 
 
 @short_and_long("rows", 150, 1_000)
+@pytest.mark.long
 def test_a_failing_child_among_many(node: RealNode, page: Any, tmp_path: Path, rows: int) -> None:
     customers = tmp_path / "customers"
     parent = send(node, "imports/run", {"rows": rows, "customers": str(customers)})
@@ -74,6 +75,7 @@ def test_a_failing_child_among_many(node: RealNode, page: Any, tmp_path: Path, r
 
 
 @pytest.mark.discards_work
+@pytest.mark.long
 def test_a_stuck_limit(node: RealNode, page: Any) -> None:
     holders = [send(node, "mail/post", 3_600) for _ in range(2)]
     for holder in holders:

@@ -159,6 +159,7 @@ def test_a_node_that_is_saturated_by_calls_is_named(node: RealNode):
     assert_limited_by(run, "node_cpu", LONG_SECONDS)
 
 
+@pytest.mark.long
 def test_a_node_that_is_saturated_by_refusals_is_named(node: RealNode):
     """These need neither the disk nor the worker, for which the node might have to wait beside other tests.
 
@@ -170,6 +171,7 @@ def test_a_node_that_is_saturated_by_refusals_is_named(node: RealNode):
 
 
 @both_lengths
+@pytest.mark.long
 def test_a_saturated_generator_is_named_and_ends_on_time(node: RealNode, seconds: float):
     text = "".join(f"{{random:{bound}}}" for bound in range(1, 10_000))
     run = measured(node, "shop/take", f'"{text}"', "--rate", "2000", f"--duration={seconds}", code=1)
@@ -180,6 +182,7 @@ def test_a_saturated_generator_is_named_and_ends_on_time(node: RealNode, seconds
 
 @both_lengths
 @pytest.mark.needs("cc")
+@pytest.mark.long
 def test_a_slow_disk_is_named(tmp_path: Path, seconds: float):
     disk = BadDisk(tmp_path, "node")
     real = start_node(tmp_path, wrapper=("env", *(f"{name}={value}" for name, value in disk.environment().items())))
@@ -193,6 +196,7 @@ def test_a_slow_disk_is_named(tmp_path: Path, seconds: float):
 
 
 @both_lengths
+@pytest.mark.long
 def test_a_slow_handler_is_not_blamed_on_the_queues_of_others(node: RealNode, key: str, seconds: float):
     for _ in range(10):
         node.done("send", f"stock/{key}/reserve", "3600")
@@ -217,6 +221,7 @@ def test_a_handler_is_named_if_its_calls_compete_inside_the_worker(node: RealNod
 
 
 @pytest.mark.parametrize("handler", ["enqueue", "delegate"])
+@pytest.mark.long
 def test_the_queue_of_sent_calls_is_named_and_not_blamed_on_later_loads(node: RealNode, key: str, handler: str):
     try:
         run = measured(node, f"shop/{handler}", f'"{key}"', "--calls", "20", "--in-flight", "2")
@@ -227,6 +232,7 @@ def test_the_queue_of_sent_calls_is_named_and_not_blamed_on_later_loads(node: Re
     assert "key" not in findings(other)
 
 
+@pytest.mark.long
 def test_calls_that_all_begin_at_once_are_observed_while_they_queue(node: RealNode):
     run = measured(node, "shop/limited", "0.1", "--calls", "12")
     assert ("limit" in findings(run), run["not_checked"]) == (True, {}), run
@@ -377,6 +383,7 @@ def test_the_built_in_workloads_leave_nothing_behind(node: RealNode, monkeypatch
     assert node.cli("namespaces", "delete", document["own_namespace"], "--dry-run").code == 3
 
 
+@pytest.mark.long
 def test_only_the_chosen_workloads_run(node: RealNode):
     assert [run["succeeded"] for run in node.json("bench", "--workload", "greet", "--calls", "2")["runs"]] == [2]
 

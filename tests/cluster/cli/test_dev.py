@@ -149,6 +149,7 @@ def test_the_commands_that_it_suggests_work(app: Path, start: Callable[..., Dev]
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_suggested_command_resumes_a_paused_invocation(app: Path, start: Callable[..., Dev]) -> None:
     once = '@shop.handler(retry=RetryPolicy(max_attempts=1), on_max_attempts="pause")'
     text = APP.replace("import C", "import RetryPolicy, C").replace("@shop.handler", once)
@@ -176,6 +177,7 @@ def test_a_syntax_error_is_shown_and_repaired(dev: Dev) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_handlers_can_be_added_and_removed(dev: Dev) -> None:
     dev.write("app.py", APP.replace("def say", "def tell"))
     dev.expect("app.py serves shop (tell)")
@@ -185,6 +187,7 @@ def test_handlers_can_be_added_and_removed(dev: Dev) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_crashed_app_is_restarted(dev: Dev) -> None:
     dev.write("app.py", APP.replace("    return WORD", CRASH_ONCE + "    return WORD"))
     dev.expect("app.py serves shop")
@@ -195,6 +198,7 @@ def test_a_crashed_app_is_restarted(dev: Dev) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_service_may_become_an_object(dev: Dev) -> None:
     changed = APP.replace("Service", "VirtualObject").replace("Context", "ObjectContext")
     dev.write("app.py", changed)
@@ -204,6 +208,7 @@ def test_a_service_may_become_an_object(dev: Dev) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_handler_that_hangs_does_not_hold_up_an_edit(dev: Dev) -> None:
     hangs = APP.replace(
         "async def say(ctx: Context) -> str:", "def say(ctx: Context) -> str:\n    import time; time.sleep(600)"
@@ -222,6 +227,7 @@ def running(node: RealNode) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_new_file_in_a_new_folder_belongs_to_the_app(dev: Dev) -> None:
     (dev.directory / "more").mkdir()
     dev.write("more/deep.py", "WORD = 'deep'\n")
@@ -295,6 +301,7 @@ def test_an_app_that_does_not_serve_is_explained(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0, pytest.param(25, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_an_app_that_starts_slowly_is_waited_for(app: Path, seconds: int) -> None:
     waits = f"import os, time\nwhile not os.path.exists('go'): time.sleep(0.05)\ntime.sleep({seconds})\n"
     (app / "app.py").write_text(waits + APP)
@@ -314,6 +321,7 @@ def test_an_app_that_starts_slowly_is_waited_for(app: Path, seconds: int) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_limit_on_open_files_is_raised(app: Path) -> None:
     (app / "words.py").write_text("import resource\nWORD = str(resource.getrlimit(resource.RLIMIT_NOFILE)[0])\n")
     dev = Dev(app, "app.py")

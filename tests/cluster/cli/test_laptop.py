@@ -152,6 +152,7 @@ def test_closing_the_terminal_ends_the_command_and_its_children(
     assert not list((tmp_path / "tmp").glob("holdfast-dev-*"))
 
 
+@pytest.mark.long
 def test_a_terminal_that_is_closed_while_the_node_starts_leaves_nothing(start: Start, tmp_path: Path) -> None:
     terminal = start(*DEV, "--ephemeral")
     eventually(lambda: list((tmp_path / "tmp").glob("holdfast-dev-*/*")), "the node has begun to start")
@@ -175,6 +176,7 @@ def test_a_second_ctrl_c_ends_an_app_that_does_not_stop(start: Start, tmp_path: 
 
 
 @pytest.mark.parametrize("command", [DEV, pytest.param(NODE, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_under_nohup_the_command_and_its_children_keep_running(
     start: Start, tmp_path: Path, command: tuple[str, ...]
 ) -> None:

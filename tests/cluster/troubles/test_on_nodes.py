@@ -156,6 +156,7 @@ async def test_one_node_announces_for_all_and_the_last_one_needs_no_quorum(tmp_p
 
 @pytest.mark.slow(20)
 @pytest.mark.parametrize("was_member", [False, True])
+@pytest.mark.sampled(2)
 async def test_a_node_that_the_members_turn_away_does_not_watch(tmp_path, receiver, monkeypatch, was_member) -> None:
     authority, all_settings = Authority(tmp_path), settings(tmp_path, 3, receiver)
     for each in all_settings:

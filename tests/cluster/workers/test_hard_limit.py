@@ -120,6 +120,7 @@ def test_a_retry_and_an_undo_wait_for_the_end_of_the_process_and_the_timeout_cou
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_saga_that_has_caught_a_timeout_stays_until_the_process_of_its_thread_ends(app):
     first = app.start(HOLDFAST_REPLACE_HUNG_AFTER="2s")
     app.send("work", "other")
@@ -145,6 +146,7 @@ def test_a_process_that_retires_for_another_reason_exits_too(app):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_cancelled_step_counts_unless_a_saga_waits_for_it(app):
     first = app.start()
     orders = [app.send("order", way) for way in ("step", "callee")]
@@ -164,6 +166,7 @@ def test_a_cancelled_step_counts_unless_a_saga_waits_for_it(app):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_handler_that_has_given_up_its_step_continues_in_the_next_process(app):
     first = app.start()
     app.send("work", "other")
@@ -202,6 +205,7 @@ def test_a_machine_that_stood_still_kills_nothing(app):
 
 
 @pytest.mark.slow(15)
+@pytest.mark.long
 def test_without_a_supervisor_the_liveness_probe_fails(app):
     first = app.start(HOLDFAST_CONNECT="", HOLDFAST_BIND="127.0.0.1:0", HOLDFAST_REGISTER=app.node.address)
     app.send("hang")
@@ -238,6 +242,7 @@ def test_a_bad_limit_is_refused(given):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["hard limit", "shutdown"])
+@pytest.mark.long
 def test_the_end_of_the_process_ends_the_wait_for_a_cancelled_thread(app, end):
     first = app.start(HOLDFAST_REPLACE_HUNG_AFTER="2s" if end == "hard limit" else "")
     build = app.client.send_by_name(f"{app.service}sites", "build", key="shop")

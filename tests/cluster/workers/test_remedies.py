@@ -481,9 +481,9 @@ async def test_a_remedy_touches_only_the_work_that_has_its_cause(bank, scenario)
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("column", COLUMNS[1:])
 @pytest.mark.parametrize("scenario", rows(in_ci=(paused, deadlock)))
+@pytest.mark.long
 async def test_a_remedy_holds_in_other_circumstances(bank, scenario):
     await scenario(bank)
 
@@ -502,6 +502,7 @@ async def test_calls_that_have_failed_their_callers_are_repaired_through_those(b
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_pinned_callee_stays_on_its_version_unless_the_operator_asks_for_the_latest(bank):
     for each in ("refused, auto", "refused, latest"):
         await bank.send(each, "failed", "shop/settle")
@@ -513,6 +514,7 @@ async def test_a_pinned_callee_stays_on_its_version_unless_the_operator_asks_for
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_cancelled_callee_is_reset_only_if_its_caller_has_cancelled_it(bank):
     await bank.send("withdrawn", "failed_by_error", "shop/both")
     selection = ["--service", "shop", "--handler", "retry", "--status", "backing_off"]
@@ -529,6 +531,7 @@ async def test_a_cancelled_callee_is_reset_only_if_its_caller_has_cancelled_it(b
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_wrapped_errors_of_steps_with_ids_keep_their_codes(bank):
     await bank.client.call_by_name("shop", "wrapped", "healthy")
     orders = [f"refused {number}" for number in range(10)]
@@ -538,6 +541,7 @@ async def test_wrapped_errors_of_steps_with_ids_keep_their_codes(bank):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_lambdas_are_told_apart_by_their_lines(bank):
     await bank.client.call_by_name("shop", "unnamed", "healthy")
     orders = [f"refused {number}" for number in range(10)]
@@ -617,6 +621,7 @@ async def test_a_bulk_action_warns_of_decisions_and_spares_one_that_is_made_whil
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_cancellations_do_not_count_against_the_version_to_roll_back_to(tmp_path):
     node, broken = start_node(tmp_path), Service("rates")
 

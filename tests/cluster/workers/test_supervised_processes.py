@@ -112,6 +112,7 @@ def test_a_process_is_replaced_after_its_calls(real, key, start):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_process_above_its_memory_finishes_its_step_beyond_the_shutdown_deadline(real, key, start, tmp_path):
     start(HOLDFAST_MEMORY_MAX="200MiB", DEADLINE="0.1")
     (first,) = pids(real, key)
@@ -128,6 +129,7 @@ def test_a_process_above_its_memory_finishes_its_step_beyond_the_shutdown_deadli
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_long_steps_in_retired_processes_do_not_stop_new_work(real, key, start, tmp_path):
     start(HOLDFAST_CALLS_MAX="1")
     begun, serving = tmp_path / "begun", 0
@@ -173,6 +175,7 @@ def test_the_programs_of_a_crashed_process_end_with_it(real, key, start, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.discards_work
+@pytest.mark.long
 def test_the_program_of_a_step_does_not_outlive_the_shutdown_deadline(real, key, start, tmp_path):
     supervisor, orphan = start(HOLDFAST_PROCESSES="1", DEADLINE="0.1"), tmp_path / "orphan"
     assert real.client().request("POST", f"/s{key}/run_program/send", str(tmp_path)).status == 202

@@ -39,5 +39,6 @@ def test_an_undisturbed_wait_ends_after_the_thread(wait, verbs, code):
 @pytest.mark.slow
 @short_and_long("stride", STRIDE, 1)
 @pytest.mark.parametrize("wait", WAITS)
+@pytest.mark.sampled(2)
 def test_no_crash_lets_anything_overtake_a_thread(wait, stride):
     assert list(faults(crashes_of(wait)[::stride])) == []

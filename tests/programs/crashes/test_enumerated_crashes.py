@@ -41,7 +41,7 @@ def test_an_undisturbed_program_has_its_effects_and_repeats_its_boundaries(name)
 @pytest.mark.slow
 @short_and_long("stride", SHORT_STRIDE, 1)
 @pytest.mark.parametrize("name", PROGRAMS)
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(4)
 def test_no_crash_leaves_a_program_half_done(name, stride):
     assert list(faults(list(crashes_of(name))[::stride])) == []
 

@@ -134,6 +134,7 @@ def run(name, boundary, *, resumes=False):
 @pytest.mark.slow
 @short_and_long("stride", 3, 1)
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.sampled(4)
 def test_no_loss_of_the_node_repeats_a_failed_execution(name, stride):
     expected, (executions, boundaries) = PROGRAMS[name][-1], run(name, None)
     assert executions == expected

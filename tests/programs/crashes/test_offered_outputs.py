@@ -419,6 +419,7 @@ def stopped_at(stop: str, moment: float, *, offers: bool) -> tuple[Any, bool, in
 
 
 @pytest.mark.parametrize("stop", ["cancel", "kill", "pause", "deadline", "cancel its caller", "kill its caller"])
+@pytest.mark.sampled(5)
 def test_a_stop_before_the_result_ends_as_without_an_offer_and_a_later_one_finds_the_job_completed(stop):
     seen = set()
     for moment in MOMENTS:

@@ -25,7 +25,7 @@ def without_logs_of_failed_attempts(caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SHORT_SEEDS)
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(7)
 def test_guarantees_hold_in_a_random_scenario(seed) -> None:
     assert not run_seed(seed).violations, f"python -m tests.programs.pairs --seed {seed} --history"
 

@@ -74,6 +74,7 @@ async def seconds_to_leave(site, kind, idle_seconds):
 
 
 @pytest.mark.slow(15)
+@pytest.mark.sampled(2)
 async def test_each_kind_of_request_leaves_a_frozen_node_within_ten_seconds(site, channel):
     kinds = ("call", "send", "result", "first call", "first send", "first result")
     cases = [(kind, idle_seconds) for kind in kinds for idle_seconds in (0, 5.5)]

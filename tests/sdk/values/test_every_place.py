@@ -116,6 +116,7 @@ def shape(value):
 @pytest.mark.parametrize("library", ["dataclass", "attrs", "msgspec", "pydantic", "tuple"])
 @pytest.mark.timeout(1_200)
 @short_and_long("rounds", 2, 30)
+@pytest.mark.sampled(2)
 async def test_type_order_and_value_survive(library, rounds, seed):
     draw = random.Random(seed)
     libraries = ["pydantic", "dataclass"] if library == "pydantic" else ["dataclass", "attrs", "msgspec", "pydantic"]

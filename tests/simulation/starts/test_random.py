@@ -10,6 +10,7 @@ from tests.simulation.starts.scenario import draw
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2, 11])
+@pytest.mark.sampled(3)
 def test_a_fixed_seed(number):
     assert not violations(draw(number, bursts=1))
 

@@ -62,6 +62,7 @@ RESERVED_PERIOD = pytest.mark.xfail(
         pytest.param(Rules(rate=40, period=10), id="neither", marks=RESERVED_PERIOD),
     ],
 )
+@pytest.mark.sampled(5)
 def test_latecomers_pass_a_flood_that_could_reserve_a_whole_period_of_a_rate(seed, rules, latecomer):
     arrivals = calls(40, at=0, partitions=(0,)) + calls(15, at=0.5, partitions=(0,), **latecomer)
     assert not violations(Scenario(seed, arrivals, rules, workers=(2,)))

@@ -60,6 +60,7 @@ def test_attempts_in_a_paused_process_time_out_and_finish_when_it_continues(runn
     assert len(running.result(late)) == 2
 
 
+@pytest.mark.long
 def test_an_invocation_resumes_when_a_paused_process_is_replaced(running: Site, app) -> None:
     invocation = start_step(running, "/frozen/two_steps", "step")
     os.kill(app.pid, signal.SIGSTOP)
@@ -70,6 +71,7 @@ def test_an_invocation_resumes_when_a_paused_process_is_replaced(running: Site, 
     assert running.result(invocation) == [1, runs(running, "step")]
 
 
+@pytest.mark.long
 def test_a_pause_shorter_than_the_abort_timeout_repeats_nothing(running: Site, app) -> None:
     invocation = start_step(running, "/frozen/two_steps_patiently", "step")
     os.kill(app.pid, signal.SIGSTOP)
@@ -86,6 +88,7 @@ def test_a_step_that_holds_the_gil_is_left_alone_while_its_timeout_runs(running:
     assert running.invocation(invocation).last_failure == ""
 
 
+@pytest.mark.long
 def test_a_pause_of_the_node_does_not_count_towards_the_timeouts_of_an_attempt(running: Site, app) -> None:
     invocation = start_step(running, "/frozen/two_steps", "step")
     os.kill(running.node.pid, signal.SIGSTOP)

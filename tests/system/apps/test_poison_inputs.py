@@ -68,6 +68,7 @@ def restart_until_done(app: Process, result: Future) -> None:
     "transport",
     ["worker", *(pytest.param(each, marks=pytest.mark.long) for each in ("worker of two", "two nodes", *SERVERS))],
 )
+@pytest.mark.long
 def test_only_the_poison_inputs_give_up(transport, tmp_path):
     with running(transport, tmp_path) as (node, app, caller):
         result = caller.submit(node.done, "call", "jobs/batch", json.dumps(NAMES))

@@ -162,6 +162,7 @@ async def test_waits_outlast_the_timeouts_of_a_proxy(
 
 @pytest.mark.needs("nginx")
 @pytest.mark.usefixtures("channel")
+@pytest.mark.long
 async def test_calls_outlast_the_limit_of_nginx_on_a_streams_size(cluster: Cluster, tmp_path: Path) -> None:
     names = [f"large-{next(_numbers)}" for _ in range(40)]
     async with behind(nginx, tmp_path, cluster) as address, Client(address, timeout=90) as client:
@@ -181,7 +182,7 @@ async def test_calls_survive_a_node_behind_a_proxy(
 
 @pytest.mark.needs("nginx")
 @pytest.mark.usefixtures("channel")
-@pytest.mark.sampled(2)
+@pytest.mark.long
 async def test_a_call_is_repeated_while_nginx_has_no_live_node(cluster: Cluster, tmp_path: Path) -> None:
     def before_the_first_node(directory: Path, port: int, nodes: list[str]) -> list[str]:
         return nginx(directory, port, nodes[:1])

@@ -14,6 +14,7 @@ from tests.sdk.client.listed_order import use_listed_order
 
 
 @pytest.mark.slow(15)
+@pytest.mark.long
 async def test_requests_of_each_kind_leave_a_cut_off_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     use_listed_order(monkeypatch)
     ledger = tmp_path / "ledger"

@@ -64,6 +64,7 @@ def purge_and_recover(cluster: Cluster) -> None:
 
 @pytest.mark.slow(30)
 @pytest.mark.timeout(400)
+@pytest.mark.long
 def test_three_volumes_that_fill_together_refuse_only_new_work(tmp_path: Path) -> None:
     with cluster_on(tmp_path, SMALL_MIB, SMALL_MIB, SMALL_MIB) as cluster:
         assert call(cluster, "early")[0] == 200

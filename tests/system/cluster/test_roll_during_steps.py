@@ -133,6 +133,7 @@ class Roll:
 
 
 @pytest.mark.slow(60)
+@pytest.mark.long
 def test_one_node_and_the_worker_go_forward_and_back(tmp_path, stack):
     roll = Roll(stack, tmp_path)
     roll.change_node(0, NEW)

@@ -20,6 +20,7 @@ CALLS = 12
 @pytest.mark.slow(25)
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("ahead_seconds", [2 * HOUR, pytest.param(-2 * HOUR, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_a_wrong_clock_at_boot_moves_no_timer(tmp_path: Path, ahead_seconds: int) -> None:
     clock = WrongClock(tmp_path / "clock")
     wrong = Machine(environment={"PYTHONPATH": str(clock.directory)})

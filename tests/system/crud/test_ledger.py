@@ -76,6 +76,7 @@ def test_a_loop_and_two_sagas_book_exactly_once_through_kills(url, site, months,
 
 
 @short_and_long("count", 8, 100)
+@pytest.mark.sampled(3)
 def test_concurrent_serializable_deposits_are_all_kept(url, site, library, count):
     column(url, library, "UPDATE account SET balance = 0 WHERE id = 0; DELETE FROM entry WHERE label ~ 'deposit'")
     sent = site.send(f"/{library}/deposit", count)

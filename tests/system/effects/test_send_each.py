@@ -68,6 +68,7 @@ class Site:
 
 
 @pytest.mark.parametrize("size", SIZES)
+@pytest.mark.long
 def test_the_sends_outlast_the_loss_of_each_node_in_turn(tmp_path, size):
     with ExitStack() as stack:
         site = Site(stack, tmp_path, nodes=3)

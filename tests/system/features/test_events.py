@@ -20,6 +20,7 @@ KEYS, COUNT = ("a/1", "b", "c", "d"), 12
 
 
 @pytest.mark.slow(15)
+@pytest.mark.long
 def test_each_event_arrives_once_although_a_node_is_killed(tmp_path: Path) -> None:
     with (
         serving("tests.system.features.events_app", tmp_path, [Machine()] * 3) as (cluster, _),

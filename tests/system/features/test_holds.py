@@ -14,6 +14,7 @@ from tests.waiting import until
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_one_holder_at_a_time_through_a_kill_and_a_lost_node(tmp_path: Path) -> None:
     def ledger() -> list[str]:
         path = tmp_path / "ledger"

@@ -64,6 +64,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.timeout(200)
+@pytest.mark.long
 async def test_the_cluster_tolerates_a_full_disk_on_one_node_and_recovers(small_disk: Path, tmp_path: Path) -> None:
     cluster = LogCluster(tmp_path, settings=SETTINGS)
     (small_disk / "data").mkdir()

@@ -48,6 +48,7 @@ def spread(lab: NetLab, tmp_path: Path) -> Iterator[LogCluster]:
 
 @pytest.mark.timeout(400)
 @short_and_long("cuts", 4, CUTS)
+@pytest.mark.long
 async def test_the_majority_continues_through_random_partitions_and_loses_nothing(
     cuts: int, lab: NetLab, spread: LogCluster, source: random.Random
 ) -> None:

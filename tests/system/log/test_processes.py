@@ -57,6 +57,7 @@ def choose(source: random.Random, cluster: LogCluster, leader: int) -> list[Proc
 
 @pytest.mark.timeout(300)
 @short_and_long("pauses", 2, PAUSES)
+@pytest.mark.long
 async def test_pausing_a_node_past_an_election_loses_nothing(
     pauses: int, cluster: LogCluster, source: random.Random
 ) -> None:

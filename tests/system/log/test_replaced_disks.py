@@ -30,6 +30,7 @@ def empty(cluster: LogCluster, number: int) -> None:
 
 @pytest.mark.timeout(400)
 @short_and_long("rounds", 2, ROUNDS)
+@pytest.mark.long
 async def test_an_empty_disk_is_rebuilt_from_the_other_nodes(
     rounds: int, cluster: LogCluster, source: random.Random
 ) -> None:

@@ -57,6 +57,7 @@ async def test_tasks_survive_the_loss_of_gateway_app_and_node(running: Site, tmp
         assert "speed='slow'" in (await raw.reached(answered, "completed"))["result"]["content"][0]["text"]
 
 
+@pytest.mark.long
 async def test_a_blocking_call_survives_a_restart_of_the_node_and_runs_once(running: Site, tmp_path):
     running.start_endpoint(APP)
     ledger, questions, reports = tmp_path / "ledger", [], []

@@ -227,6 +227,7 @@ WAITING = [
 @pytest.mark.parametrize("how", ["cancel", "kill"])
 @pytest.mark.parametrize("path", WAITING)
 @pytest.mark.discards_work
+@pytest.mark.sampled(3)
 def test_a_waiting_invocation_can_be_cancelled_or_killed(site: Site, suffix: str, path: str, how: str) -> None:
     service, _, handler = path.partition("/")
     name = f"{handler.rpartition('/')[2]}-{how}{suffix}"

@@ -56,6 +56,7 @@ def ingress(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ingress]:
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES if not mode.endswith("Lambda")])
+@pytest.mark.sampled(2)
 def test_every_context_operation_gives_the_expected_result(mode: str, ingress: Ingress, tmp_path: Path) -> None:
     with serving(mode, tmp_path) as (_, port):
         register(ingress.port, mode, port)
@@ -80,6 +81,7 @@ def test_a_handler_may_be_suspended_at_every_wait(mode: str, ingress: Ingress, t
 
 
 @pytest.mark.parametrize("version", [5, pytest.param(6, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_older_protocol_versions_give_the_same_results(version: int, tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     with node(tmp_path, f"invoker.protocol_max={version}") as (_, made), serving(mode, tmp_path) as (_, port):
@@ -244,6 +246,7 @@ class Program:
 
 @pytest.mark.parametrize("mode", ["TypeScript, both ways", "TypeScript, request-response", "Python, both ways"])
 @short_and_long("count", 40, 80)
+@pytest.mark.sampled(3)
 def test_random_programs_give_the_expected_results_while_their_endpoint_is_killed(
     mode: str, count: int, seed: int, ingress: Ingress, tmp_path: Path
 ) -> None:
@@ -262,6 +265,7 @@ def test_random_programs_give_the_expected_results_while_their_endpoint_is_kille
             assert answer.result() == wanted, f"{program}"
 
 
+@pytest.mark.long
 def test_waiting_invocations_continue_after_node_and_endpoint_are_killed(tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     with node(tmp_path) as (process, made), serving(mode, tmp_path) as (app, port):
@@ -279,6 +283,7 @@ def test_waiting_invocations_continue_after_node_and_endpoint_are_killed(tmp_pat
             assert made.ask(f"restate/invocation/{answer['invocationId']}/attach", method="GET") == right
 
 
+@pytest.mark.long
 def test_handlers_continue_under_another_leader(tmp_path: Path) -> None:
     mode = "TypeScript, both ways"
     cluster = Cluster(tmp_path)

@@ -67,6 +67,7 @@ def site(tmp_path) -> Iterator[Site]:
 
 
 @short_and_long("size", Size(purchases=150, kills=3), FULL_SIZE)
+@pytest.mark.long
 def test_stock_orders_and_money_are_exact(site: Site, database: str, size: Size, seed: int) -> None:
     assert differences_after_kills("examples.shop.app", site, database, size, seed) == {}
 

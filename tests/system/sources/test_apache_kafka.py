@@ -162,6 +162,7 @@ async def test_reading_continues_when_compaction_has_removed_the_last_record_rea
         assert metric(reader, m.SOURCE_LOST) == [0]
 
 
+@pytest.mark.long
 async def test_records_that_retention_has_deleted_are_counted(kafka):
     topic = Topic(kafka, {"retention.ms": "-1", "retention.bytes": "1", "segment.ms": "60000"})
     an_hour_ago = int(time.time() - 3_600) * 1_000
@@ -175,6 +176,7 @@ async def test_records_that_retention_has_deleted_are_counted(kafka):
         assert metric(reader, m.SOURCE_LOST) == [4]
 
 
+@pytest.mark.long
 async def test_kafkas_command_resets_the_offsets(kafka):
     topic = Topic(kafka)
     async with topic.reading():

@@ -37,6 +37,7 @@ def kafka_process(directory: Path, address: str, *options: str, name: str = "kaf
 
 
 @pytest.mark.slow(30)
+@pytest.mark.long
 def test_records_arrive_once_and_in_order_when_processes_are_killed(tmp_path: Path) -> None:
     broker, cluster, port = Broker(), Cluster(tmp_path), processes.free_ports(1)
     broker.make("items")

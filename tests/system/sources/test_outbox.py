@@ -119,6 +119,7 @@ def test_committed_rows_arrive_once_and_in_order_when_processes_are_killed(url: 
             print(reader.log.read_text(errors="replace")[-4000:])
 
 
+@pytest.mark.long
 def test_reading_resumes_after_the_database_restarts(running: Site) -> None:
     running.start_endpoint("tests.app")
     client = running.client(SECONDS_MAX + 60)

@@ -15,6 +15,7 @@ CALLS = 60
 
 
 @pytest.mark.slow(20)
+@pytest.mark.long
 def test_each_invocation_is_restarted_once_across_a_fail_over(tmp_path: Path) -> None:
     with serving("tests.cluster.selection.app", tmp_path) as (cluster, _):
         nodes = {

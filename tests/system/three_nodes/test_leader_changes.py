@@ -110,6 +110,7 @@ def call(address: str, path: str, body: object) -> tuple[int, object]:
 
 
 @pytest.mark.slow(20)
+@pytest.mark.long
 def test_leader_changes_cause_no_errors_and_no_duplicates(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
         with Callers(cluster) as callers:

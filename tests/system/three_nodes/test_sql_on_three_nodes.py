@@ -75,6 +75,7 @@ def test_each_node_reports_the_metrics_of_all_nodes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_all_nodes_list_the_same_invocations_after_a_leader_died(tmp_path: Path) -> None:
     with serving("tests.app", tmp_path) as (cluster, _):
         for number in range(CALLS):

@@ -11,6 +11,7 @@ from tests.waiting import eventually
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_the_status_reports_a_dead_node(tmp_path):
     cluster = Cluster(tmp_path)
 

@@ -21,6 +21,7 @@ CALLS = 8
 """Enough calls that the killed node leads some of them."""
 
 
+@pytest.mark.long
 def test_a_new_leader_continues_the_traces_of_the_old_one(tmp_path: Path) -> None:
     with collecting() as collector:
         where = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, **QUICK}

@@ -82,6 +82,7 @@ async def test_steps_are_found_after_a_restart_of_the_only_node(tmp_path):
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+@pytest.mark.long
 async def test_steps_are_found_by_a_new_leader(tmp_path, fault):
     cluster, payments = Cluster(tmp_path), Payments()
     try:

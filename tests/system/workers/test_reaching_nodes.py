@@ -178,6 +178,7 @@ class Firewall:
 
 
 @pytest.mark.parametrize("fault", ["refuses", "drops", pytest.param("drops-requests", marks=pytest.mark.long)])
+@pytest.mark.long
 async def test_a_leader_that_the_worker_can_no_longer_reach_is_served_through_a_peer(cluster, monkeypatch, fault):
     """The worker was given only that node's address, and none of its timeouts ends the session."""
     node, service, begun, go = node_of(cluster, 0), labelled(fault.replace("-", "_"), "a"), [], asyncio.Event()

@@ -4,6 +4,8 @@ import sys
 from collections import Counter
 from contextlib import ExitStack
 
+import pytest
+
 from benchmarks.harness.cluster import Cluster, Machine
 from benchmarks.harness.processes import Process
 from holdfast import SyncClient
@@ -85,5 +87,6 @@ def charges_through_a_failover(directory, monkeypatch, node_release, worker_rele
         return site.effects("charge")
 
 
+@pytest.mark.long
 def test_each_card_is_charged_once(tmp_path, monkeypatch):
     assert charges_through_a_failover(tmp_path, monkeypatch, {}, {}) == Counter(list(ORDERS))

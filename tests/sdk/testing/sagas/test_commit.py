@@ -132,6 +132,7 @@ async def outcome(code, cancelled_at=None, **options):
 @REPLAYS
 @pytest.mark.parametrize("crash", [None, "app", "node"])
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.sampled(5)
 async def test_a_cancelled_order_is_either_shipped_or_refunded(form, crash, replay):
     cases = [
         ("charge", 1, "", ""),

@@ -31,6 +31,7 @@ async def send(engine, shop, relay, how, sender, value):
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("sender", ["client", "handler"])
 @pytest.mark.parametrize("how", ["signal", "answer", "event"])
+@pytest.mark.sampled(5)
 async def test_a_message_is_read_without_loss_or_waits_for_code_that_fits(how, sender, change, is_async):
     shop, web, value = Shop(change.reader, is_async), Service("web"), change.value
 

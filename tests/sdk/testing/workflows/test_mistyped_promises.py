@@ -127,6 +127,7 @@ async def test_a_reset_of_the_mistaken_sender_leaves_the_correction():
 @handlers
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize(("delay", "peeks"), [(0, False), (60, False), (60, True)], ids=["waiting", "early", "peek"])
+@pytest.mark.sampled(3)
 async def test_a_value_is_read_without_loss_or_waits_for_code_that_fits(delay, peeks, change, is_async):
     orders, value = Orders(change.reader, change.value, is_async=is_async), change.value
     async with Engine([orders.workflow]) as engine:

@@ -43,7 +43,6 @@ from holdfast_partition_processor.model.command import (
     FindQueuedCall,
     Ingest,
     LeaveLimit,
-    MarkRecords,
     OutboxShipped,
     ReleasePermits,
     RenewGrants,
@@ -54,6 +53,7 @@ from holdfast_partition_processor.model.command import (
     UpdateLimitRules,
     WithdrawAttempt,
 )
+from holdfast_partition_processor.model.features.record_marks import MarkRecords
 from holdfast_partition_processor.model.limits.spill import RecallInvocation, SpillAttempt
 from holdfast_partition_processor.model.log_encoding import encode_command, join_batch
 from holdfast_partition_processor.model.telemetry.counts import PartitionCounts

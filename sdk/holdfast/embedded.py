@@ -24,7 +24,10 @@ from holdfast._client.loop_thread import LoopThread
 from holdfast._embedded.advice import describe_missing_code, describe_retry, describe_work_left, with_server_hint
 from holdfast._embedded.connection import ScriptConnection
 from holdfast._embedded.ctrl_c import CtrlCWatch
-from holdfast._embedded.journal import ScriptJournal
+from holdfast._embedded.journal import EditedSteps, ScriptJournal
+from holdfast._embedded.open_calls import OpenCalls
+from holdfast._embedded.script import Flow, Script, current_flow, is_used_by_main
+from holdfast._embedded.script_caller import BlockCaller
 from holdfast._embedded.site import require_node
 from holdfast._handler.attempt.environment import AttemptEnvironment
 from holdfast._registration import ServiceBase
@@ -68,7 +71,7 @@ class Embedded:
     """Runs a node on ``folder`` and serves ``services``, for as long as a block lasts::
 
         with Embedded([orders], "orders-data") as client:
-            client.call(place, "shoes", idempotency_key="order-1")
+            client.call(place, "shoes")
 
     ``with`` gives a `SyncClient`, and runs ``async def`` handlers on a thread of their own. ``async with`` gives a
     `Client`, and runs them on the running event loop. Closing the client stops the node.
@@ -76,6 +79,13 @@ class Embedded:
     Unfinished invocations continue in the next block on that folder, with the code that it has. Those that back off, or
     that a failure has paused, are resumed at once. The end of a block waits for running steps, until Ctrl-C or
     ``shutdown_deadline``. No HOLDFAST_ variable applies, except HOLDFAST_BLOBS.
+
+    If the module ``__main__`` has imported `Embedded` or ``holdfast``, the block is a *script*. Its ``call`` without a
+    key continues the equal call whose outcome an earlier block has not received, if that was interrupted within the
+    last hour. It finishes an older one, and then raises IngressError (409). This applies only to calls from the thread
+    or task that has entered the block. They get a random idempotency key, so their results are kept for
+    ``idempotency_retention``. After a change to a script's source or command line, an invocation pauses if a recorded
+    step would get the result of other arguments.
 
     A wait for a result or a stream raises InvocationPaused if a failure has paused the work that it waits for,
     or if that has called a service that is not among ``services``. After a send to one, the block's end raises it.
@@ -123,7 +133,8 @@ class Embedded:
 
         announce_stop_on_sigterm()
         endpoint = _OwnEndpoint(self._services, interceptors=_with_django(self._interceptors), **self._endpoint_options)
-        return _Run(endpoint, self._folder, self._settings, self._has_ui)
+        script_flow = current_flow() if is_used_by_main(Embedded) else None
+        return _Run(endpoint, self._folder, self._settings, self._has_ui, script_flow)
 
     async def __aenter__(self) -> Client:
         run = self._new_run()
@@ -200,7 +211,8 @@ class _OwnEndpoint(Endpoint):
     _variables: Mapping[str, str] = {}
     _way_out = "Ctrl-C leaves them to the next start"
     _ctrl_c: CtrlCWatch | None = None  # Set when it starts.
-    blobs: Store | None = None  # This and the next are set before it starts.
+    blobs: Store | None = None  # This and the next two are set before it starts.
+    edits: EditedSteps | None = None
     connect: Callable[[], ScriptConnection]
 
     async def stop(self) -> None:
@@ -218,9 +230,13 @@ class _OwnEndpoint(Endpoint):
 
     def _environment_of(self, runtime: Runtime) -> AttemptEnvironment:
         runtime.steps.watch = self._ctrl_c = CtrlCWatch(runtime.steps)
-        return replace(
-            runtime.environment, is_embedded=True, blobs=self.blobs, journal=partial(ScriptJournal, set[str]())
-        )
+        journal = partial(ScriptJournal, set[str](), self.edits)
+        return replace(runtime.environment, is_embedded=True, blobs=self.blobs, journal=journal)
+
+    def script_in(self, folder: Path, flow: Flow, began_ms: int) -> Script:
+        script = Script(flow, self._services, folder, self._codec, began_ms)
+        self.edits = script.steps
+        return script
 
 
 class _Run:
@@ -232,7 +248,11 @@ class _Run:
         folder: str | os.PathLike[str],
         settings: Mapping[str, str | int | float | bool],
         has_ui: bool,
+        script_flow: Flow | None,
     ) -> None:
+        """``script_flow`` is the thread or task that has entered the block, if that is a script."""
+        self._script_flow = script_flow
+        self.script: Script | None = None  # Set by `start`.
         self._endpoint = endpoint
         self._path = folder
         self._settings = settings
@@ -260,17 +280,23 @@ class _Run:
                 folder, self._settings, has_ui=self._has_ui, on_notice=partial(_show, folder.path)
             )
             self._cleanup.callback(node.kill)
+            if self._script_flow is not None:
+                self.script = self._endpoint.script_in(folder.path, self._script_flow, self._began_ms)
             await self._endpoint.start(folder.app_address)
             await node.serve()
+            if self.script is not None:
+                async with AsyncExitStack() as stack:
+                    stack.push_async_callback((connection := self.connect()).close)
+                    await self.script.review_calls(connection)
         except embedding.FolderLocked as error:
             raise FolderInUse(str(error)) from None
         except embedding.ServicesRefused as error:
             raise DefinitionError(str(error)) from None
         self._node = node
 
-    def connect(self) -> ScriptConnection:
+    def connect(self, calls: OpenCalls | None = None) -> ScriptConnection:
         assert self._folder is not None, "the run has started"
-        return ScriptConnection(self._folder.node_address, self._folder.path, self._began_ms)
+        return ScriptConnection(self._folder.node_address, self._folder.path, self._began_ms, calls)
 
     async def abandon(self) -> None:
         """Undo a start that has failed, or was interrupted."""
@@ -295,11 +321,20 @@ class _Run:
                     await node.stop()
 
 
-class _OwningClient(Client):
+class _BlockClient(BlockCaller, Client):
+    def __init__(self, run: _Run, options: Mapping[str, Any]) -> None:
+        self._script = script = run.script
+        connection = run.connect(None if script is None else script.calls)
+        if script is not None:
+            script.connection = connection
+        super().__init__(connection=connection, **options)
+
+
+class _OwningClient(_BlockClient):
     """It closes after the endpoint, because the steps that finish meanwhile may use it."""
 
     def __init__(self, run: _Run, options: Mapping[str, Any]) -> None:
-        super().__init__(connection=run.connect(), **options)
+        super().__init__(run, options)
         self._run = run
 
     async def close(self) -> None:
@@ -318,7 +353,7 @@ class _OwningSyncClient(_ScriptClient):
     """The blocking version of `_OwningClient`. The handlers have a loop of their own, so they can't block its calls."""
 
     def __init__(self, run: _Run, handlers_loop: LoopThread, options: Mapping[str, Any]) -> None:
-        super().__init__(Client(connection=run.connect(), **options))
+        super().__init__(_BlockClient(run, options))
         self._closing = ExitStack()
         self._closing.callback(handlers_loop.stop)
         self._closing.callback(lambda: handlers_loop.runs and handlers_loop.run(run.stop()))

@@ -28,7 +28,7 @@ def with_server_hint(text: str, folder: Path) -> str:
 
 def start_over(invocation_id: str) -> str:
     kill = as_call(admin.Remedy(action=admin.Job.KILL, invocation_id=invocation_id))
-    return f"To rerun from the start, call `{kill}` once, and call the handler with a new key"
+    return f"To rerun from the start, call `{kill}` once before your call, and change that call's key if it has one"
 
 
 def if_result_was_wrong(invocation_id: str) -> str:
@@ -60,15 +60,32 @@ def describe_missing_code(invocation_id: str, code: str, reason: str) -> str:
     return f"the block has ended while {invocation_id} waits for {code}: {reason}\n{for_missing_code(invocation_id)}"
 
 
-def describe_stored(invocation: admin.Invocation) -> str:
-    """Say that an outcome is that of an earlier run, when that has ended, and how to run again."""
-    ended = datetime.fromtimestamp(invocation.completed_at_ms / 1000, UTC).astimezone()
+def _local_time(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC).astimezone():%Y-%m-%d %H:%M:%S %Z}"
+
+
+def describe_old_call(path: str, invocation_id: str, interrupted_at_ms: int, *, has_failed: bool) -> str:
+    outcome = "has now failed" if has_failed else f'has now finished; `client.attach("{invocation_id}")` has its result'
+    return (
+        f"no new run of {path} was started. An equal call was interrupted over an hour ago, at "
+        f"{_local_time(interrupted_at_ms)}, and {outcome}. If you want a new run as well, start the script again. In a "
+        "job that runs regularly, give each run an idempotency_key, such as its date"
+    )
+
+
+def describe_stored(invocation: admin.Invocation, *, was_open: bool) -> str:
+    """Say that an outcome is that of an earlier run, when that has ended, and how to run again.
+
+    ``was_open`` means that a script has continued a call without a key."""
     outcome = "error" if invocation.failed else "result"
     text = (
         f"{invocation.service}/{invocation.handler} did not run now: this is the stored {outcome} of {invocation.id}, "
-        f"which ended at {ended:%Y-%m-%d %H:%M:%S %Z}. To run it again from the start, call it with a new "
-        f"{'idempotency_key' if invocation.idempotency_key else 'key'}"
+        f"which ended at {_local_time(invocation.completed_at_ms)}"
     )
+    if was_open:
+        return f"{text}, when the script no longer waited for it. The next call runs it again"
+    key = "idempotency_key" if invocation.idempotency_key else "key"
+    text += f". To run it again from the start, call it with a new {key}"
     if invocation.failed:
         reset = as_call(admin.Remedy(action=admin.Job.RESET, invocation_id=invocation.id))
         text += f". To continue from its failure with the present code, first call `{reset}` once"

@@ -20,6 +20,7 @@ from holdfast._embedded.advice import (
     if_result_was_wrong,
     with_server_hint,
 )
+from holdfast._embedded.open_calls import OpenCalls
 from holdfast._sdk_logger import SdkLogger
 from holdfast.ingress_errors import IngressError, InvocationPaused
 from holdfast_proto import admin_pb2 as admin
@@ -41,11 +42,17 @@ class OriginalError(Exception):
 class ScriptConnection(IngressConnection):
     """Explains paused work and stored outcomes, and asks for advice that a script can follow."""
 
-    def __init__(self, address: str, folder: Path, block_began_ms: int) -> None:
+    def __init__(self, address: str, folder: Path, block_began_ms: int, calls: OpenCalls | None) -> None:
+        """A call among ``calls`` is closed when its outcome arrives."""
         super().__init__(address, Credentials(), DEFAULT_NAME)
         self._folder = folder
+        self._calls = calls
         self._block_began_ms = block_began_ms
         self._warnings_left = STORED_WARNINGS_MAX
+
+    async def connect(self) -> None:
+        """Raises Unavailable, and RuntimeError if the client is closed or this process is a fork."""
+        await self._connected()
 
     async def invoke(self, request: pb.InvokeRequest) -> pb.InvokeResponse:
         return await self._checked(await self._explained(super().invoke(request)))
@@ -58,14 +65,16 @@ class ScriptConnection(IngressConnection):
 
     async def output(self, request: pb.AttachRequest) -> pb.OutputResponse:
         answer = await super().output(request)
-        await self._checked(answer.response)
+        if answer.ready:
+            await self._checked(answer.response)
         return answer
 
     async def stream(self, request: pb.StreamRequest) -> AsyncGenerator[pb.StreamBatch]:
         async with aclosing(super().stream(request)) as batches:
             while (batch := await self._explained(anext(batches, None))) is not None:
                 if batch.HasField("result"):
-                    await self._announce_if_earlier(batch.result.invocation_id)
+                    ended_id = batch.result.invocation_id
+                    await self._announce_if_earlier(ended_id, was_open=self._close_call(ended_id))
                 yield batch
 
     async def administer(self, method: str, request: Message, *, safe_to_repeat: bool) -> Any:
@@ -98,21 +107,24 @@ class ScriptConnection(IngressConnection):
 
     async def _checked(self, response: pb.InvokeResponse) -> pb.InvokeResponse:
         """Return the response. The failure of an earlier block is raised here, so that its traceback has a note."""
-        has_failed = response.HasField("failure")
+        has_failed, was_open = response.HasField("failure"), self._close_call(response.invocation_id)
         if response.was_stored and (has_failed or self._warnings_left):
-            note = await self._announce_if_earlier(response.invocation_id)
+            note = await self._announce_if_earlier(response.invocation_id, was_open=was_open)
             if note and has_failed:
                 error = from_failure(response.failure)
                 error.add_note(note)
                 raise error
         return response
 
-    async def _announce_if_earlier(self, invocation_id: str) -> str:
+    def _close_call(self, invocation_id: str) -> bool:
+        return self._calls is not None and self._calls.close(invocation_id)
+
+    async def _announce_if_earlier(self, invocation_id: str, *, was_open: bool) -> str:
         """If the invocation has ended before this block, log that and return the text."""
         invocation = (await self._look_up(invocation_id)).invocation
         if not 0 < invocation.completed_at_ms < self._block_began_ms:
             return ""
-        text = describe_stored(invocation)
+        text = describe_stored(invocation, was_open=was_open)
         if self._warnings_left:
             self._warnings_left -= 1
             logger.warning("%s%s", text, "" if self._warnings_left else ". Further stored outcomes are not logged")

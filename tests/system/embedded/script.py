@@ -42,4 +42,4 @@ if __name__ == "__main__":
     with Embedded([jobs], sys.argv[1]) as client:
         if "fork" in sys.argv:
             linger()
-        print(client.call(job, idempotency_key="one"))
+        print(client.call(job))

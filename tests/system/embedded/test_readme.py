@@ -37,5 +37,3 @@ def test_the_script_continues_with_the_step_in_which_it_was_killed(tmp_path, mon
     assert run("-c", KILLED_IN_MARCH) == (-signal.SIGKILL, months[:3])
     assert run("report.py") == (0, [*months[2:], "780"])
     assert capfd.readouterr().err == ""
-    assert run("report.py") == (0, ["780"])
-    assert "stored result" in capfd.readouterr().err

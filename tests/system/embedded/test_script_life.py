@@ -70,9 +70,10 @@ def test_a_script_through_its_life(tmp_path, monkeypatch):
     advice = re.search(r"stored error .* ended at \d{4}-.*`(client\.reset.*)`", said.splitlines()[-1])[1]
 
     outcome, said = run(months=(7, 8, 5, 4), repair=advice)
-    assert outcome == (0, "4 total 120"), said
-    [warning] = said.splitlines()
-    assert re.match(r"step count_orders .* other arguments .*job\.py", warning)
+    assert outcome == (1, ""), said
+    assert re.search(r"count_orders.*job\.py.*other arguments", said, re.DOTALL)
+
+    assert run(months=(1, 2, 5, 4)) == ((0, "4 total 120"), "")
 
     outcome, said = run(months=(7, 8))
     assert outcome == (0, "total 120"), said

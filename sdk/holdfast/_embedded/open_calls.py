@@ -1,0 +1,164 @@
+"""The keyless calls of a script whose outcomes it has not received, so that its next start can continue them.
+
+A call is *open* from before it is sent until the script gets its result or its failure. The node alone can't tell that:
+an invocation may end while Ctrl-C stops the block, or before the next start has reached its call.
+
+Each open call has a note. Its name holds the invocation's id and the time when the script last waited for it, and its
+content is a digest of the request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from hashlib import sha256
+
+import msgspec
+
+from holdfast._client.connection import Connection
+from holdfast._client.ingress import NOT_FOUND
+from holdfast._client.management import NO_JOURNAL
+from holdfast._embedded.notes import Notes
+from holdfast.ingress_errors import IngressError
+from holdfast_proto import admin_pb2 as admin
+from holdfast_proto import ingress_pb2 as pb
+from holdfast_proto.system.wall_clock import wall_clock_ms
+
+RECENT_MS = 3_600_000
+"""A call continues one that was interrupted at most this long ago. An older one may be that of yesterday's cron job."""
+RENEW_SECONDS = 60.0
+"""How often a waiting script notes the time, which after a ``kill -9`` is that of the interruption."""
+_IGNORED_HEADERS = ("x-holdfast-", "x-restate-", "content-type", "traceparent", "tracestate", "baggage")
+
+
+def digest_of_call(target: pb.Target, headers: Mapping[str, str], body: bytes) -> bytes:
+    """Equal calls have the same target, input and headers, apart from the headers that Holdfast and tracing add."""
+    own_headers = sorted(each for each in headers.items() if not each[0].startswith(_IGNORED_HEADERS))
+    return sha256(msgspec.msgpack.encode((target.service, target.handler, target.key, own_headers, body))).digest()
+
+
+@dataclass(slots=True)
+class OpenCall:
+    invocation_id: str
+    digest: bytes
+    waited_at_ms: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.invocation_id}.{self.waited_at_ms}"
+
+    @property
+    def is_recent(self) -> bool:
+        return wall_clock_ms() - self.waited_at_ms <= RECENT_MS
+
+
+class OpenCalls:
+    """The open calls of one folder, for one block. Use it on one event loop at a time. Its methods raise OSError."""
+
+    def __init__(self, notes: Notes, block_began_ms: int) -> None:
+        self._notes = notes
+        self._block_began_ms = block_began_ms
+        self._by_id: dict[str, OpenCall] = {}
+        self._earlier: dict[bytes, list[OpenCall]] = {}  # By digest: those of earlier blocks that no call has taken.
+        self._given_up: dict[bytes, list[OpenCall]] = {}  # By digest: those for which this block no longer waits.
+        self._waits = 0
+        self._order = asyncio.Lock()
+        for name, digest in notes.read_all().items():
+            invocation_id, _, waited_at_ms = name.partition(".")
+            if waited_at_ms.isdecimal():  # Finder and backup tools leave files of their own.
+                self._add_earlier(OpenCall(invocation_id, digest, int(waited_at_ms)))
+
+    def adopt(self, call: OpenCall) -> None:
+        """Add a call of an earlier block, unless it is known."""
+        if call.invocation_id not in self._by_id:
+            self._notes.write(call.name, call.digest)
+            self._notes.sync(call.name)
+            self._add_earlier(call)
+
+    def _add_earlier(self, call: OpenCall) -> None:
+        self._by_id[call.invocation_id] = call
+        self._earlier.setdefault(call.digest, []).append(call)
+
+    async def forget_old(self, connection: Connection) -> None:
+        """Close the old calls that no call would continue, so that their notes don't pile up."""
+        for call in list(self._by_id.values()):
+            if not call.is_recent and not await self._needs_continuing(call, connection):
+                self.close(call.invocation_id)
+
+    async def take_earlier(self, digests: Iterable[bytes], connection: Connection) -> OpenCall | None:
+        """Return an earlier block's call with one of these digests. Each is returned once. Raises IngressError."""
+        for digest in digests:
+            while equal := self._earlier.get(digest):
+                call = equal.pop()
+                try:
+                    if call.invocation_id in self._by_id and await self._needs_continuing(call, connection):
+                        return call
+                except BaseException:
+                    equal.append(call)
+                    raise
+                self.close(call.invocation_id)
+        return None
+
+    async def _needs_continuing(self, call: OpenCall, connection: Connection) -> bool:
+        request = admin.GetInvocationRequest(id=call.invocation_id, journal_from=NO_JOURNAL)
+        try:
+            detail: admin.InvocationDetail = await connection.administer("GetInvocation", request, safe_to_repeat=True)
+        except IngressError as error:
+            if error.code != NOT_FOUND:
+                raise
+            return False  # It has never reached the node, or was purged.
+        if detail.invocation.detailed_status == "killed":  # That is how the author asks for a new run.
+            return False
+        return call.is_recent or not 0 < detail.invocation.completed_at_ms < self._block_began_ms
+
+    async def open(self, invocation_id: str, digest: bytes) -> OpenCall:
+        """Note a new call durably. It replaces the equal ones that the script has given up on, as after a timeout."""
+        call = OpenCall(invocation_id, digest, wall_clock_ms())
+        self._notes.write(call.name, digest)
+        if self._waits or self._order.locked():  # Concurrent calls share the disk's flushes, and keep their order.
+            syncing = asyncio.get_running_loop().run_in_executor(None, self._notes.sync, call.name)
+            async with self._order:
+                await syncing
+        else:
+            self._notes.sync(call.name)
+        self._by_id[invocation_id] = call
+        for replaced in self._given_up.pop(digest, ()):
+            self.close(replaced.invocation_id)
+        return call
+
+    def close(self, invocation_id: str) -> bool:
+        """Forget a call, and return whether it was open."""
+        if (call := self._by_id.pop(invocation_id, None)) is not None:
+            self._notes.remove(call.name)
+        return call is not None
+
+    @contextmanager
+    def waiting_for(self, call: OpenCall) -> Generator[None]:
+        """Keep a call recent while the script waits for it."""
+
+        def renew_periodically() -> None:
+            nonlocal timer
+            timer = loop.call_later(RENEW_SECONDS, renew_periodically)
+            self._renew(call)
+
+        loop = asyncio.get_running_loop()
+        if call.waited_at_ms < self._block_began_ms:
+            self._renew(call)
+        timer = loop.call_later(RENEW_SECONDS, renew_periodically)
+        self._waits += 1
+        try:
+            yield
+        finally:
+            self._waits -= 1
+            timer.cancel()
+            if call.invocation_id in self._by_id:
+                self._renew(call)
+                self._given_up.setdefault(call.digest, []).append(call)
+
+    def _renew(self, call: OpenCall) -> None:
+        if call.invocation_id in self._by_id:
+            renewed = OpenCall(call.invocation_id, call.digest, wall_clock_ms())
+            self._notes.rename(call.name, renewed.name)
+            call.waited_at_ms = renewed.waited_at_ms

@@ -1,0 +1,270 @@
+"""A script that is started again continues its open calls, and an edit never gives a step the result of other work."""
+
+import asyncio
+import re
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+
+import pytest
+
+from holdfast import (
+    Context,
+    Embedded,
+    IngressError,
+    InvocationPaused,
+    ObjectContext,
+    RetryPolicy,
+    Service,
+    VirtualObject,
+    Workflow,
+    WorkflowContext,
+)
+from holdfast._embedded import open_calls
+from holdfast._embedded.notes import Notes
+from holdfast._embedded.open_calls import RECENT_MS, OpenCalls
+from holdfast_proto.system.wall_clock import wall_clock_ms
+from tests.sdk.testing.scrambled_codec import Scrambled
+from tests.waiting import eventually, until
+
+jobs, queue, launch = Service("jobs"), VirtualObject("queue"), Workflow("launch")
+began: list[str] = []
+gate = threading.Event()
+months = [1, 2, 3]
+step_options: dict[str, object] = {}
+clock = count()
+
+
+def begin(name: str) -> int:
+    began.append(name)
+    return len(began)
+
+
+def pass_gate() -> None:
+    if not gate.is_set():
+        raise OSError("the gate is closed")
+
+
+@jobs.handler(retry=RetryPolicy(max_attempts=1))
+async def job(ctx: Context, name: str, labels: dict[str, int] | None = None) -> int:
+    """Returns the number of its run. While the gate is closed, it pauses, and the next block resumes it."""
+    number = await ctx.run(begin, name)
+    await ctx.run(pass_gate)
+    return number
+
+
+@jobs.handler
+async def hold(ctx: Context) -> int:
+    number = await ctx.run(begin, "hold")
+    await ctx.run(gate.wait)
+    return number
+
+
+@queue.handler
+async def append(ctx: ObjectContext, number: int) -> None:
+    await ctx.run(begin, str(number))
+
+
+@launch.main
+async def run(ctx: WorkflowContext) -> str:
+    return ctx.key
+
+
+def count_orders(month: int, folder: str = "") -> int:
+    if month == 0:
+        raise ValueError("there is no such month")
+    return month * 10
+
+
+@jobs.handler(retry=RetryPolicy(max_attempts=1))
+async def report(ctx: Context) -> int:
+    total = sum([await ctx.run(count_orders, month) for month in months])
+    await ctx.run(pass_gate)
+    return total
+
+
+@jobs.handler(retry=RetryPolicy(max_attempts=1))
+async def export(ctx: Context) -> int:
+    orders = await ctx.step(**step_options)(count_orders, 1, f"/tmp/export-{next(clock)}")
+    await ctx.run(pass_gate)
+    return orders
+
+
+@pytest.fixture(autouse=True)
+def script(monkeypatch):
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    monkeypatch.setattr("__main__.Embedded", Embedded, raising=False)
+    began.clear()
+    gate.clear()
+    step_options.clear()
+    months[:] = [1, 2, 3]
+    yield
+    gate.set()
+
+
+@pytest.fixture
+def block(tmp_path):
+    return lambda **options: Embedded([jobs, queue, launch], tmp_path / "data", **options)
+
+
+def interrupt(call, *args, **options):
+    with pytest.raises(InvocationPaused) as paused:
+        call(*args, **options)
+    return paused.value
+
+
+def has_ended(client, invocation_id):
+    return client.status(invocation_id).status in ("succeeded", "failed")
+
+
+def open_notes(tmp_path):
+    return list((tmp_path / "data/script/calls").iterdir())
+
+
+@pytest.mark.slow
+def test_only_an_equal_call_of_the_script_continues_an_open_one(block, tmp_path):
+    with block(codec=Scrambled()) as client:
+        interrupt(client.call, job, "a", {"x": 1, "y": 2})
+        interrupt(client.call, job, "b")
+        last = interrupt(client.call, job, "b")  # The script has gone on, so this one replaces the former.
+        killed = interrupt(client.call, job, "killed")
+        attached = interrupt(client.call, job, "attached")
+        interrupt(client.send(job, "sent").result)
+        client.kill(killed.invocation_id)
+    assert len(open_notes(tmp_path)) == 4
+    assert not any(len(each.read_bytes()) == 32 for each in open_notes(tmp_path)), "the digests are encoded"
+    gate.set()
+    with block(codec=Scrambled()) as client, ThreadPoolExecutor(1) as requests:
+        eventually(lambda: has_ended(client, last.invocation_id), "the run ends before the script reaches its call")
+        assert client.send(job, "b").result() == 7
+        assert requests.submit(client.call, job, "b").result() == 8
+        assert client.call(job, "b", idempotency_key="own") == 9
+        assert client.call(job, "b", headers={"tenant": "other"}) == 10
+        assert [client.call(job, "b") for _ in range(2)] == [3, 11]
+        assert client.options(timeout=None).call(job, "a", {"y": 2, "x": 1}) == 1
+        assert client.attach(attached.invocation_id) == 5
+        assert [client.call(job, name) for name in ("killed", "attached", "sent")] == [12, 13, 14]
+        assert [client.call(run["r"]), client.call_by_name("launch", "run", key="s")] == ["r", "s"]
+        with pytest.raises(IngressError):
+            client.call_by_name("jobs", "missing")
+    assert open_notes(tmp_path) == []
+
+
+@pytest.mark.slow
+async def test_an_async_script_continues_its_gathered_calls_but_a_request_does_not(block, monkeypatch):
+    async with block() as client:
+        await asyncio.gather(*(client.call(append["q"], number) for number in range(30)))
+        assert began == [str(number) for number in range(30)]
+        began.clear()
+        await asyncio.gather(client.call(job, "a"), client.call(job, "a"), return_exceptions=True)
+        waiting = asyncio.ensure_future(client.call(hold))
+        await until(lambda: "hold" in began)
+        waiting.cancel()  # As Ctrl-C does. The invocation then ends while nobody waits for it.
+        await asyncio.wait([waiting])
+        gate.set()
+
+    monkeypatch.delattr("__main__.Embedded")  # As under gunicorn.
+    async with block() as client:
+        assert await client.call(job, "a") == 4
+
+    async def request():
+        return await client.call(job, "a")
+
+    monkeypatch.setattr("__main__.Embedded", Embedded, raising=False)
+    async with block() as client:
+        assert await asyncio.create_task(request()) == 5
+        assert sorted(await asyncio.gather(*(client.call(job, "a") for _ in range(3)))) == [1, 2, 6]
+        assert await client.call(hold) == 3
+
+
+@pytest.mark.slow
+def test_an_old_call_is_finished_but_never_taken_for_a_new_one(block, monkeypatch, tmp_path):
+    with block() as client:
+        old = interrupt(client.call, job, "daily")
+        other = interrupt(client.call, job, "other")
+    monkeypatch.setattr(open_calls, "wall_clock_ms", lambda: wall_clock_ms() + RECENT_MS + 1)
+    with block() as client:
+        assert interrupt(client.call, job, "daily").invocation_id == old.invocation_id
+    gate.set()
+    with block() as client:
+        with pytest.raises(IngressError) as refused:
+            client.call(job, "daily")
+        assert (refused.value.code, refused.value.invocation_id) == (409, old.invocation_id)
+        assert eval(re.search(r"`(client.attach.*?)`", refused.value.message)[1]) == 1  # noqa: S307
+        eventually(lambda: has_ended(client, other.invocation_id), "the other call ends unasked")
+    with block() as client:
+        assert open_notes(tmp_path) == []
+        assert [client.call(job, "daily"), client.call(job, "other")] == [3, 4]
+
+
+async def test_a_call_stays_recent_for_as_long_as_the_script_waits(tmp_path, monkeypatch):
+    def times():
+        return [int(each.suffix[1:]) for each in (tmp_path / "calls").iterdir()]
+
+    now = [1]
+    monkeypatch.setattr(open_calls, "wall_clock_ms", lambda: now[0])
+    monkeypatch.setattr(open_calls, "RENEW_SECONDS", 0.001)
+    calls = OpenCalls(Notes(tmp_path / "calls", None), block_began_ms=0)
+    with calls.waiting_for(await calls.open("inv_1", b"digest")):
+        for now[0] in (2, 3):
+            await until(lambda: times() == now)
+        now[0] = 4
+    assert times() == [4]
+
+
+@pytest.mark.slow
+def test_an_edit_stops_a_step_with_other_arguments_and_each_way_out_works(block, monkeypatch):
+    def edit(*new_months):
+        months[:] = new_months
+        monkeypatch.setattr(sys, "argv", ["report.py", str(next(clock))])
+
+    edit(1, 0)
+    with block() as client:
+        assert "no such month" in interrupt(client.call, report).message
+        interrupt(client.call, export)
+    edit(1, 2)  # The step without a result runs with the fix.
+    with block() as client:
+        assert "gate is closed" in interrupt(client.call, report).message
+        assert "ctx.step(identity=" in interrupt(client.call, export).message
+    edit(1, 2)  # The fixed step still matches.
+    step_options["identity"] = "export"
+    with block() as client:
+        assert "gate is closed" in interrupt(client.call, report).message
+        assert "gate is closed" in interrupt(client.call, export).message
+    gate.set()
+    edit(1, 0)  # The command has these arguments, but the result is that of the fix.
+    with block() as client:
+        assert client.call(export) == 10
+        stopped = interrupt(client.call, report)
+        assert "other arguments" in stopped.message
+    edit(7, 8)
+    with block() as client:
+        eval(re.search(r"`(client.kill.*?)`", stopped.message)[1])  # noqa: S307
+        assert client.call(report) == 150
+
+
+@pytest.mark.slow
+def test_without_an_edit_a_step_may_have_other_arguments(block, caplog):
+    with block() as client:
+        interrupt(client.call, export)
+    gate.set()
+    with block() as client:
+        assert client.call(export) == 10
+    assert "other arguments" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_folder_without_notes_has_its_unfinished_calls_continued(block, monkeypatch):
+    monkeypatch.delattr("__main__.Embedded")  # This block notes nothing, like one of 0.10.0.
+    with block(codec=Scrambled()) as client:
+        gate.set()
+        client.call(job, "finished")
+        gate.clear()
+        interrupt(client.call, job, "a", {"y": 1, "x": 2}, headers={"tenant": "t"})
+        interrupt(client.call, job, "keyed", idempotency_key="k")
+    monkeypatch.setattr("__main__.Embedded", Embedded, raising=False)
+    gate.set()
+    with block(codec=Scrambled()) as client:
+        assert client.call(job, "a", {"y": 1, "x": 2}, headers={"tenant": "t"}) == 2
+        assert [client.call(job, "finished"), client.call(job, "keyed")] == [4, 5]

@@ -195,7 +195,7 @@ async def test_an_idempotency_key_makes_a_call_happen_once(real: RealNode, key: 
     assert (again.status, again.body) == (200, b"5")
     assert again.headers["x-restate-id"] == first.headers["x-restate-id"]
     expires = parsedate_to_datetime(again.headers["idempotency-expires"])
-    assert 86_000 < (expires - datetime.now(UTC)).total_seconds() <= 86_400
+    assert 29 < (expires - datetime.now(UTC)).total_seconds() / 86_400 <= 30
     sent = await post(real, f"/counter/{key}/add/send", b"5", idempotency_key="k")
     assert sent.json == {"invocationId": first.headers["x-restate-id"], "status": "PreviouslyAccepted"}
     other_key = await post(real, f"/counter/{key}/add", b"5", idempotency_key="l")

@@ -78,7 +78,7 @@ def test_a_workflow_shows_the_retention_of_its_run_handler(real, ask):
         assert ask("GET", "/services/publish")[1]["workflow_completion_retention"] == "2h"
     finally:
         real.done("services", "configure", "publish/run", "workflow_completion_retention=")
-    assert ask("GET", "/services/publish")[1]["workflow_completion_retention"] == "1d"
+    assert ask("GET", "/services/publish")[1]["workflow_completion_retention"] == "30d"
     assert ask("GET", "/services/counter")[1]["workflow_completion_retention"] is None
 
 

@@ -103,7 +103,7 @@ WHOLE = [
         '{"Command":{"Call":{"request":{"invocation_id":"inv_1callee","invocation_target":{"Service":{"name":"S",'
         '"handler":"h","scope":null}},"span_context":{"span_context":{"trace_id":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0],'
         '"span_id":[0,0,0,0,0,0,0,0],"trace_flags":0,"is_remote":false,"trace_state":""},"cause":null},"parameter":[49],"headers":[],"idempotency_key":"i",'
-        '"completion_retention_duration":{"secs":86400,"nanos":0},"journal_retention_duration":{"secs":86400,"nanos":0}},'
+        '"completion_retention_duration":{"secs":2592000,"nanos":0},"journal_retention_duration":{"secs":86400,"nanos":0}},'
         '"invocation_id_completion_id":1,"result_completion_id":2,"name":""}}}',
     ),
     (

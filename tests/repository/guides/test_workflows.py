@@ -35,7 +35,7 @@ def load_signup(old: str = "", new: str = "") -> ModuleType:
     return module
 
 
-def test_a_run_shows_its_stage_and_keeps_its_key_for_a_day() -> None:
+def test_a_run_shows_its_stage_and_keeps_its_key_for_30_days() -> None:
     app = load_signup()
     with SyncEngine([app.signup]) as client:
         started = client.send(app.run["ada"], "ada@example.org")
@@ -45,7 +45,7 @@ def test_a_run_shows_its_stage_and_keeps_its_key_for_a_day() -> None:
         assert started.result() == "confirmed by Ada"
         assert client.status(app.run["ada"]).attributes == {"stage": "confirmed"}
         assert client.send(app.run["ada"], "ada@example.org").previously_accepted
-        client.advance("25h")
+        client.advance("31d")
         assert not client.send(app.run["ada"], "ada@example.org").previously_accepted
 
 

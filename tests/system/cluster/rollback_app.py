@@ -33,7 +33,7 @@ NEW_RULES = 6
 
 charged = Event("charged")
 jobs = Service("jobs")
-orders = Workflow("orders")
+orders = Workflow("orders", journal_retention="2d")  # Its keys outlast its results once the upgrade is finished.
 dock = VirtualObject("dock")
 parcels = Workflow("parcels")
 notices = Workflow("notices")

@@ -9,6 +9,7 @@ from holdfast_partition_processor.model.command import Failure
 from holdfast_partition_processor.model.features.scope import split
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.gathering import ItemFailure, unpack_items, unpack_results
+from holdfast_proto.values.notes import without_note
 
 DETAIL_CHARACTERS_MAX = 200
 LISTED_MAX = 5
@@ -26,6 +27,7 @@ def format_payload(value: bytes) -> str:
         return _format_batch([item.body for item in items])
     if results := unpack_results(value):
         return _format_batch(results)
+    value = without_note(value)
     if len(value) > 4 * DETAIL_CHARACTERS_MAX:
         begin = _text(value[:DETAIL_CHARACTERS_MAX], cut=True)
         size = f"({len(value):,} bytes)"
@@ -37,7 +39,7 @@ def format_payload(value: bytes) -> str:
 def _format_batch(values: Sequence[bytes | ItemFailure]) -> str:
     """Show the first few items or results of a batch's run."""
     shown = [
-        format_failure(each) if isinstance(each, ItemFailure) else _text(each) or f"({len(each):,} bytes)"
+        format_failure(each) if isinstance(each, ItemFailure) else _text(without_note(each)) or f"({len(each):,} bytes)"
         for each in values[:LISTED_MAX]
     ]
     return shortened(f"a batch of {len(values):,}: {', '.join(shown)}{', …' if len(values) > LISTED_MAX else ''}")

@@ -12,6 +12,7 @@ A declaration consists of parts with semicolons between them::
     [Point=x,y    each class that is written as an array, with the order of its fields
     @extra=**     each parameter that is ``*args`` or ``**kwargs``
     ^Order.scan   each field whose type has bytes, and without a class each such parameter that has no form
+    %Order,scan   each field whose bytes are written as the text that they spell, and not as base64
     #5e1f09c3     a digest of the code that validates the types, if they have any
     &2            the number of sets in the types, which the digest does not tell from lists
     /Card,Voucher each union of several classes
@@ -19,6 +20,7 @@ A declaration consists of parts with semicolons between them::
     ?             the marks `ANSWERED`, `FOR_ANY_READER` and `UNLISTED_FIELDS`
 
 A message has a declaration for each of its classes, whose name is the shape, with `NEXT_CLASS` between them.
+The shape of a result has the names of its outermost classes, with commas between.
 
 Inputs are stored with this text, so its syntax must not change. Readers ignore the parts that they don't know.
 """
@@ -54,7 +56,7 @@ UNIONS_CHARACTERS_MAX = 2_048
 """The longest list of unions, so that a declaration with the longest list of fields stays within the next limit."""
 DECLARATION_CHARACTERS_MAX = 8_192
 """The longest declaration that a node takes from a sender, since it caches them."""
-_DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS, _UNION, _BASE, _SETS = ",:.[@^#/<&"
+_DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS, _UNION, _BASE, _SETS, _SPELLED = ",:.[@^#/<&%"
 _DIGEST = re.compile(r"(?<=;)[0-9a-f]{8}(?=;|$)")
 
 
@@ -98,11 +100,13 @@ class Declaration(NamedTuple):
     """The names of the classes in each union that has several."""
     bases: frozenset[tuple[str, ...]]
     """The name of each member of a union that is a subclass of another member, and the name of that."""
+    spelled: frozenset[tuple[str, str]]
+    """The class and the name in JSON of each field whose bytes are written as the text that they spell."""
 
     @property
     def types(self) -> tuple[object, ...]:
         """A value that is equal for two declarations that accept and read the same bodies."""
-        return self.digest, self.arrays, self.validators, self.variadics, self.sets
+        return self.digest, self.arrays, self.validators, self.variadics, self.sets, self.spelled
 
     @property
     def only_name(self) -> str:
@@ -151,6 +155,17 @@ def field_parts(schema: str) -> str:
         parts += (f"{_FIELD}{quote(name)}={concealed(each)}".removesuffix("=") for name, each in fields.items())
     text = "".join(SEPARATOR + part for part in parts)
     return text if len(text) <= FIELDS_CHARACTERS_MAX else UNLISTED_FIELDS
+
+
+def member_parts(schema: str, kinds: Set[str]) -> str:
+    """Like `field_parts`, but only for these classes, and without defaults."""
+    records = (each for each in records_of(schema).types.items() if each[0].partition("[")[0] in kinds)
+    parts = ((_CLASS + quote(kind), *(_FIELD + quote(name) for name in fields)) for kind, fields in records)
+    return "".join(SEPARATOR + part for each in parts for part in each)
+
+
+def spelled_parts(fields: Iterable[tuple[str, str]]) -> str:
+    return "".join(f"{SEPARATOR}{_SPELLED}{quote(kind)},{quote(name)}" for kind, name in sorted(set(fields)))
 
 
 def array_parts(arrays: Iterable[tuple[str, Iterable[str]]]) -> str:
@@ -226,6 +241,7 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
         has_unlisted_fields=UNLISTED_FIELDS in marks or is_earlier,
         unions=frozenset(map(frozenset, _name_lists(parts[1:], _UNION))),
         bases=frozenset(_name_lists(parts[1:], _BASE)),
+        spelled=frozenset((each[0], each[-1]) for each in _name_lists(parts[1:], _SPELLED)),
     )
 
 
@@ -266,7 +282,8 @@ def is_from_other_release(classes: Sequence[Declaration], releases: Mapping[str,
 
 
 def _release_of(declaration: Declaration) -> str:
-    return declaration.digest + array_parts(sorted(declaration.arrays)) + declaration.validators + declaration.sets
+    layout = array_parts(sorted(declaration.arrays)) + spelled_parts(declaration.spelled)
+    return declaration.digest + layout + declaration.validators + declaration.sets
 
 
 def digests_in(joined: str) -> set[str]:

@@ -18,25 +18,31 @@ from holdfast._values.changes import SCALARS, cached_by_class, field_names, memb
 from holdfast._values.nested_bytes import holds_bytes, mark_of
 from holdfast._values.notes import Remarks, remarked, remarks_in
 from holdfast._values.parts import container_of
+from holdfast._values.spelled_bytes import has_same_forms, misread_bytes, spelled_fields, spelled_in_model
 from holdfast._values.type_names import title_of
 from holdfast.errors import InvalidValue
-from holdfast_proto.values.declarations import SEPARATOR, array_parts, detail_parts, parse_declaration
+from holdfast_proto.values.declarations import SEPARATOR, array_parts, detail_parts, parse_declaration, spelled_parts
 
 _class_of = attrgetter("__class__")
 
 
-def with_layout(data: bytes, value: Any) -> bytes:
-    """Return ``data``, the JSON of ``value``, with the layouts of its objects if they have any."""
+def with_layout(data: bytes, value: Any, writer: Any = None) -> bytes:
+    """Return ``data``, the JSON of ``value``, with the layouts of its objects if they have any.
+
+    ``writer`` is its serde, if that has a declared type."""
+    spelled = set(() if writer is None else spelled_fields(writer))
     arrays, with_bytes = set[tuple[str, tuple[str, ...]]](), set[tuple[str, str]]()
     for kind, objects in _objects(value, are_all_needed=False):
         title, order, binary = _layout_of(kind)
+        spelled |= spelled_in_model(kind)
         if order:
             arrays.add((title, order))
         if binary:
             with_bytes.update((title, name) for name in binary if holds_bytes(list(_column(objects, name))))
-    if not (arrays or with_bytes):
+    if not (arrays or with_bytes or spelled):
         return data
-    return remarked(data, Remarks(layout=array_parts(sorted(arrays)) + detail_parts({}, with_bytes, "", 0)))
+    layout = array_parts(sorted(arrays)) + detail_parts({}, with_bytes, "", 0) + spelled_parts(spelled)
+    return remarked(data, Remarks(layout=layout))
 
 
 @lru_cache(maxsize=1_024)
@@ -46,15 +52,18 @@ def has_same_layout(layout: str, reader: Any) -> bool:
     own = [(title_of(part), part) for part in parts if isinstance(part, type)]
     return (
         not any(map(_is_opaque, parts))
+        and has_same_forms(written, spelled_fields(reader))
         and {title for title, _ in (*written.arrays, *written.with_bytes)} <= {title for title, _ in own}
         and all(array_fields(kind) == order for name, order in written.arrays for title, kind in own if title == name)
         and all(key in fields_with_bytes(kind) for of, key in written.with_bytes for title, kind in own if title == of)
     )
 
 
-def check_layout(layout: str, value: Any) -> None:
+def check_layout(layout: str, value: Any, data: bytes, reader: Any) -> None:
     """Raise InvalidValue if an object in ``value`` was written by a class of its name with another layout."""
     written = parse_declaration(SEPARATOR + layout)
+    if problem := misread_bytes(written, spelled_fields(reader), data, value):
+        raise InvalidValue(problem)
     for own, objects in _objects(value, are_all_needed=bool(written.with_bytes)):
         title, order, _ = _layout_of(own)
         if order and (title, order) not in written.arrays:
@@ -63,7 +72,8 @@ def check_layout(layout: str, value: Any) -> None:
                     if sent != read and (sent in order or read in former):
                         raise InvalidValue(f"this version would read the field `{sent[:80]}` of {title} as `{read}`")
         for kind, name in written.with_bytes:
-            if kind == title and name not in fields_with_bytes(own) and any(_column(objects, name)):
+            is_text = kind == title and name not in fields_with_bytes(own) and (kind, name) not in written.spelled
+            if is_text and any(_column(objects, name)):
                 raise InvalidValue(f"this version would read the bytes in the field `{name[:80]}` of {title} as text")
 
 
@@ -122,7 +132,11 @@ def _by_class(parts: list[Any]) -> list[tuple[Any, list[Any]]]:
 def may_have_layout(hint: Any) -> bool:
     """Return whether a type names a class with a layout, or has an opaque part."""
     parts = type_parts(hint, set())
-    return any(any(_layout_of(part)[1:]) if isinstance(part, type) else _is_opaque(part) for part in parts)
+    return any(_has_layout(part) if isinstance(part, type) else _is_opaque(part) for part in parts)
+
+
+def _has_layout(kind: Any) -> bool:
+    return bool(array_fields(kind) or (field_names(kind) and fields_with_bytes(kind)))
 
 
 def _is_opaque(part: Any) -> bool:

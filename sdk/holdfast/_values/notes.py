@@ -67,6 +67,8 @@ class Remarks(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """What the JSON of its objects does not show of their classes; see `layouts`."""
     missing: str = ""
     """Why this null stands in for a task's result; see `lost_results`."""
+    declaration: str = ""
+    """The classes of a handler's result; see `_calls.results`."""
 
 
 class _Members(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -94,12 +96,17 @@ def noted(value: Any, data: bytes) -> bytes:
 
 
 def remarked(data: bytes, remarks: Remarks) -> bytes:
-    """Return JSON, which may have a note already, with these remarks."""
+    """Return JSON, which may have a note already, with these remarks too."""
     if not MODE.get().uses_notes:
         return data
     if not data.endswith(NOTE_ENDINGS):
         return _with(data, _Members(remarks=remarks))
     return _with(without_note(data) + mark_of(data), _with_remarks(_note_in(data), remarks))
+
+
+def trailer_with(remarks: Remarks) -> bytes:
+    """Return what `remarked` appends to JSON that has no note."""
+    return _with(b"", _Members(remarks=remarks))
 
 
 def remarks_in(data: bytes) -> Remarks:
@@ -109,7 +116,9 @@ def remarks_in(data: bytes) -> Remarks:
 
 
 def _with_remarks(note: _Note, remarks: Remarks) -> _Members:
-    return msgspec.structs.replace(note if isinstance(note, _Members) else _Members(usual=note), remarks=remarks)
+    members = note if isinstance(note, _Members) else _Members(usual=note)
+    given = {name: each for name, each in msgspec.structs.asdict(remarks).items() if each}
+    return msgspec.structs.replace(members, remarks=msgspec.structs.replace(members.remarks or Remarks(), **given))
 
 
 def joined(members: dict[str, bytes]) -> bytes:
@@ -142,6 +151,8 @@ def restored(value: T, hint: Any, data: bytes) -> tuple[T, Remarks | None]:
         return value, None
     note = _note_in(data)
     remarks = note.remarks if isinstance(note, _Members) else None
+    if remarks is not None and note == _Members(remarks=remarks):
+        return value, remarks
     return cast("T", _restored(value, hint if _has_keys(note) else None, note)), remarks
 
 

@@ -41,7 +41,7 @@ def read_with_note(reader: Any, value: Any, data: bytes) -> Any:
     if remarks.is_text and str in choices_of(hint) and data.startswith(b'"'):
         return msgspec.json.decode(data)
     if remarks.layout and not has_same_layout(remarks.layout, reader):
-        check_layout(remarks.layout, value)
+        check_layout(remarks.layout, value, data, reader)
     if remarks.has_subclass:
         check_read_subclasses(reader, value, data)
     return value

@@ -25,6 +25,7 @@ from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto import ingress_pb2 as ingress
 from holdfast_proto.features.mcp_tools import HINTS, HINTS_METADATA, OFFERED_METADATA, PARAMETER_METADATA
 from holdfast_proto.names.identifiers import PATH_HEADER
+from holdfast_proto.values.notes import without_note
 from holdfast_proto.values.related_rows import without_related_rows
 
 SEPARATOR = "-"
@@ -49,7 +50,7 @@ class Output(msgspec.Struct, frozen=True, array_like=True):
 
     def result(self, value: bytes, invocation_id: str) -> mcp.CallToolResult:
         if self.media_type == JSON:
-            return self._json_result(without_related_rows(value))
+            return self._json_result(without_note(without_related_rows(value)))
         if not value:
             return mcp.CallToolResult(content=[])
         if self.media_type.startswith("text/"):

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from holdfast._calls.other_classes import confused_member
 from holdfast._calls.other_releases import (
     REFUSALS,
     Reading,
@@ -21,12 +22,12 @@ from holdfast._calls.other_releases import (
 )
 from holdfast._calls.parameters import Arguments, Parameters, WrapSerde
 from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields, is_retired, lost_member
-from holdfast._handler.attempt.other_classes import confused_member
 from holdfast._handler.attempt.received import stable_arguments
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, READING_RULES
 from holdfast._values.coercions import lossy_conversion
 from holdfast._values.fields import Renaming, renamings, unread_members
+from holdfast._values.spelled_bytes import misread_bytes
 from holdfast.errors import InvalidValue
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
@@ -111,6 +112,8 @@ def loss_of(
         return f"this version would ignore the key `{renaming.old[:80]}`, and give `{renaming.new}` its default"
     if name := field_with_other_bytes(sender, own, content):
         return f"the field `{name[:80]}` has bytes in only one of the two versions"
+    if problem := misread_bytes(sender, own.spelled, content, value):
+        return problem
     orders = dict(own.arrays)
     for kind, written in sender.arrays:
         for sent, read in zip(written, orders.get(kind, ()), strict=False):

@@ -17,11 +17,11 @@ from typing import Any
 
 from holdfast._calls.declaration import classes_read_by, declaration_of_message
 from holdfast._calls.expected_types import expected_of
+from holdfast._calls.other_classes import misread_class, renamed_field, unread_class
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.fit import OTHER_CODE, loss_of
 from holdfast._handler.attempt.invocation import Invocation
 from holdfast._handler.attempt.newer_fields import ForeignValue, ValueMustWait
-from holdfast._handler.attempt.other_classes import misread_class, unread_class
 from holdfast._handler.attempt.received import stable
 from holdfast._handler.journal.earlier_values import read_under
 from holdfast._handler.journal.journal import Journal
@@ -29,6 +29,7 @@ from holdfast._handler.journal.rules import FIT_RULES, SET_ASIDE_RULES
 from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.notes import for_reader
+from holdfast._values.spelled_bytes import misread_bytes
 from holdfast._values.unions import with_text_marked
 from holdfast.errors import AttemptStopped, InvalidValue, TerminalError
 from holdfast.serde import Serde, type_name
@@ -170,7 +171,16 @@ class MessageReader:
             own = next(each for each in read if each.shape == sender.shape)
             if loss := loss_of(sender, own, retired, sent.content, self._value, [self._serde]):
                 return loss
-        return misread_class(classes, getattr(self._serde, "type_hint", Any), sent.content, self._value)
+        if problem := misread_class(classes, getattr(self._serde, "type_hint", Any), sent.content, self._value):
+            return problem
+        if not (others := [each for each in classes if each.shape not in releases]):
+            return None
+        is_event = bool(self._name) and not self._source.startswith(PROMISE)  # It is written for any reader.
+        spelled = {field for each in read for field in each.spelled}
+        problems = (misread_bytes(each, spelled, sent.content, self._value) for each in others)
+        if (problem := next(filter(None, problems), None)) or is_event:
+            return problem
+        return renamed_field(others, sent.content, self._value)
 
     def _was_set_aside(self, sent: pb.Notification, position: int) -> bool:
         with suppress(AttemptStopped), _issuing(self._journal):  # As in `accepts`.

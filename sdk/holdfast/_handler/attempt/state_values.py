@@ -117,7 +117,9 @@ def read_item(
 def write_items(journal: Journal, what: str, serde: Serde[Any], items: list[Any]) -> list[bytes]:
     """Return the bytes of the items of a list. Raises as `write_value` does."""
     values = [write_value(journal, serde, item, what) for item in items]
-    return list(map(with_layout, values, items)) if serde.__class__ in TYPED_SERDES and _has_layouts(serde) else values
+    if serde.__class__ in TYPED_SERDES and _has_layouts(serde):
+        return [with_layout(data, item, serde) for data, item in zip(values, items, strict=True)]
+    return values
 
 
 @cached_by_class

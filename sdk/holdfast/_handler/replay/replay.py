@@ -174,6 +174,7 @@ class TracedJournal(Journal):
         "lines",
         "newly_set_aside",
     )
+    is_checked = True
 
     def __init__(self, invocation_id: str, command_bytes_max: int) -> None:
         super().__init__(invocation_id, command_bytes_max)

@@ -4,8 +4,9 @@ The engine knows the classes in handlers' signatures. tests/cluster/workers/test
 a worker declares.
 """
 
+import base64
 from dataclasses import field, make_dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import pydantic
@@ -171,8 +172,31 @@ async def test_a_narrow_read_goes_on_after_the_rollback_of_an_input_that_was_ren
 XY, YX = array("x", "y"), array("y", "x")
 Text, Binary = record("Scan", data=""), record("Scan", data=b"")
 TextModel, BinaryModel = (pydantic.create_model("Scan", data=(each, ...)) for each in (str, bytes))
+Encoded = pydantic.create_model("Scan", data=(pydantic.Base64Bytes, ...))
+Decoding = pydantic.create_model("Scan", data=(Annotated[bytes, pydantic.BeforeValidator(base64.b64decode)], ...))
+Pages, PagesModel = (
+    make_dataclass("Scan", [("data", list[bytes])]),
+    pydantic.create_model("Scan", data=(list[bytes], ...)),
+)
+Folder, FolderModel = record("Folder", scan=Binary), pydantic.create_model("Folder", scan=(Binary, ...))
 
 # fmt: off
+BYTES = {
+    "dataclass to model": (Binary, Binary(b"abc"), BinaryModel, WAITS),
+    "model to dataclass": (BinaryModel, BinaryModel(data=b"abcd"), Binary, WAITS),
+    "list of bytes": (Pages, Pages([b"", b"abc"]), PagesModel, WAITS),
+    "list of models": (list[BinaryModel], [BinaryModel(data=b"abcd")], list[Binary], WAITS),
+    "model around it": (Folder, Folder(Binary(b"abc")), FolderModel, WAITS),
+    "dataclass around it": (FolderModel, FolderModel(scan=Binary(b"abcd")), Folder, WAITS),
+    "renamed model": (Binary, Binary(b"abc"), pydantic.create_model("Image", data=(bytes, ...)), WAITS),
+    "empty bytes": (Binary, Binary(b""), BinaryModel, BinaryModel(data=b"")),
+    "model with base64": (Binary, Binary(b"abc"), Encoded, Encoded(data=b"YWJj")),
+    "from a model with base64": (Encoded, Encoded(data=b"YWJj"), Binary, Binary(b"abc")),
+    "decoding validator": (Binary, Binary(b"abc"), Decoding, Decoding(data="YWJj")),
+    "same model": (FolderModel, same := FolderModel(scan=Binary(b"abcd")), FolderModel, same),
+    "same union": (Binary | Card, Binary(b"abcd"), Binary | Card, Binary(b"abcd")),
+    "same alias": (alias := TypeAliasType("Either", Binary | Card), Binary(b"abcd"), alias, Binary(b"abcd")),
+}
 LAYOUTS = {
     "named tuple": (XY, XY(1, 2), YX, WAITS),
     "array struct": (array_struct("x", "y"), array_struct("x", "y")(1, 2), array_struct("y", "x"), WAITS),
@@ -188,11 +212,12 @@ LAYOUTS = {
     "bytes in a later object": (list[Binary], [Binary(b""), Binary(b"abc")], list[Text], WAITS),
     "no bytes": (Binary, Binary(b""), Text, Text("")),
     "bytes of a model": (BinaryModel, BinaryModel(data=b"abc"), TextModel, TextModel(data="abc")),
+    **BYTES,
 }
 # fmt: on
 
 
-@pytest.mark.parametrize("place", ["state", "list", "step"])
+@pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("name", LAYOUTS)
 async def test_a_value_waits_if_its_fields_would_be_swapped_or_its_bytes_read_as_text(name, place):
     written, value, kind, wanted = LAYOUTS[name]
@@ -200,7 +225,7 @@ async def test_a_value_waits_if_its_fields_would_be_swapped_or_its_bytes_read_as
     assert outcome == (wanted if wanted is WAITS else repr(wanted))
 
 
-@pytest.mark.parametrize("value", [XY(1, 2), Binary(b"abc")])
+@pytest.mark.parametrize("value", [XY(1, 2), Binary(b"abc"), BinaryModel(data=b"abc")])
 async def test_a_reader_with_the_writers_layout_does_not_look_at_the_objects(value, monkeypatch):
     monkeypatch.delattr("holdfast._values.reading.check_layout")
     app = release(list[type(value)], [value])

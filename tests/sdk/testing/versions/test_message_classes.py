@@ -12,6 +12,7 @@ from holdfast._calls.declaration import declaration_of_message
 from holdfast.testing import Engine
 from holdfast_proto.values.declarations import DECLARATION_CHARACTERS_MAX, classes_of_message
 from tests.sdk.testing.signals.test_mistyped import Shop
+from tests.sdk.testing.versions.test_changed_state import BYTES, WAITS
 from tests.sdk.testing.versions.test_ways_of_sending import CHANGES
 
 
@@ -239,6 +240,60 @@ async def test_another_class_may_read_a_part_of_the_value(reader, shown):
         run = await shop.start(engine, "signal")
         await shop.send(Refund(5))
         assert shown in await run.result(timeout=None)
+
+
+# ---------------------------------------------------------------- a renamed class
+
+
+@makers
+@pytest.mark.parametrize("how", ["signal", "answer"])
+async def test_a_field_that_was_renamed_together_with_its_class_waits(how, make):
+    old, new = make("Order", cents=0, rebate=0), make("Purchase", cents=0, discount=0)
+    await check_waits(how, old, new, new(cents=5, discount=3), "`discount`")
+    assert await read(how, old, new(cents=5)) == repr(old(cents=5))
+
+
+async def test_a_renamed_field_inside_a_renamed_class_waits():
+    before, after = record("Line", rebate=0), record("Line", discount=0, note="")
+    old, new = make_dataclass("Order", [("line", before)]), make_dataclass("Purchase", [("line", after)])
+    await check_waits("signal", old, new, new(after(3, "gift")), "`discount`")
+
+
+@pytest.mark.parametrize(
+    ("how", "reader"),
+    [
+        ("signal", record("Decision", ok=False, by="")),
+        ("signal", record("Decision", ok=False, note="")),
+        ("signal", record("Decision", ok=False, by="", tries=0)),
+        ("signal", create_model("Decision", ok=(bool, False), by=(str, ""), note=(str, Field("", alias="comment")))),
+        ("event", record("Decision", ok=False, by="", note="")),
+    ],
+    ids=["narrower", "much narrower with a field of its own", "own field of another type", "alias", "event"],
+)
+async def test_a_narrower_class_does_not_count_as_a_renamed_one(how, reader):
+    assert "ok=True" in await read(how, reader, record("Approval", ok=False, by="", comment="")(True, "ada", "fine"))
+
+
+@pytest.mark.parametrize("name", BYTES)
+async def test_an_input_and_a_signal_wait_if_their_bytes_would_be_read_in_the_other_form(name):
+    written, value, kind, wanted = BYTES[name]
+    seen, shop = [], Shop(kind)
+
+    def release(service, hint):
+        @service.handler
+        async def file(ctx: Context, scan: hint) -> None:
+            seen.append(scan)
+
+        return file
+
+    release(shop.service, kind)
+    async with Engine([shop.service], replay="never") as engine:
+        runs = [await engine.send(release(Service("shop"), written), value), await send(engine, shop, "signal", value)]
+        if wanted is WAITS:
+            for each in runs:
+                assert "has its bytes as" in (await engine.status(each.id)).last_failure
+        else:
+            assert (seen, await runs[1].result()) == ([wanted], repr(wanted))
 
 
 # ---------------------------------------------------------------- several classes, and TypedDicts

@@ -195,7 +195,7 @@ class ResultFormat:
             finally:
                 MODE.reset(token)
             if self._has_layouts:
-                content = with_layout(content, value)
+                content = with_layout(content, value, serde)
         if len(content) > bytes_max:
             raise Oversized(len(content), bytes_max)
         try:

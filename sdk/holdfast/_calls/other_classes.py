@@ -1,21 +1,24 @@
 """Notices that an object was read as a class which its sender has not meant. JSON does not name an object's class.
 
 A class with another name may be the sender's own after a renaming, or narrower on purpose. So the name alone decides
-nothing. An object is misread if a union has had to guess its class, or if none of its members was read.
+nothing. An object is misread if a union has had to guess its class, if none of its members was read, or
+if one of its fields seems to have been renamed too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from types import NoneType
 from typing import Any
 
 import msgspec
 
-from holdfast._values.fields import dropped_members, json_names, objects_read
+from holdfast._values.fields import dropped_members, json_names, objects_read, replacements
 from holdfast._values.record_unions import is_discriminated, record_unions
 from holdfast._values.subclasses import outermost
-from holdfast._values.type_names import title_of
+from holdfast._values.type_names import title_of, without_arguments
 from holdfast_proto.values.declarations import Declaration, parse_declaration, writer_among
+from holdfast_proto.values.schemas import is_default
 
 
 def confused_member(sender: Declaration, own: Declaration, content: bytes, value: Any) -> str | None:
@@ -69,6 +72,29 @@ def unread_class(classes: Sequence[Declaration], content: bytes, value: Any) -> 
         if has_fields and is_unread:
             return written.class_name
     return None
+
+
+def renamed_field(classes: Sequence[Declaration], content: bytes, value: Any) -> str | None:
+    """Describe a field of a message that was renamed together with its class, or with a class around it.
+
+    A narrower class may have fields of its own. So under another name, the record must have a default in the place of
+    every field that it has lost, and one of those must be able to hold the lost value.
+    """
+    fields = [field for each in classes for field in each.fields]
+    for each in replacements(content, value):
+        sent = [field for field in fields if field.name in each.dropped]
+        unused = {field.name for field in sent if is_default(each.dropped[field.name], field.default)}
+        lost = sorted({field.name for field in sent} - unused)
+        is_namesake = any(without_arguments(field.type) == title_of(each.record.__class__) for field in sent)
+        for name in lost if is_namesake or len(lost) <= len(each.filled) else ():
+            if is_namesake or any(_may_hold(default, each.dropped[name]) for default in each.filled.values()):
+                return each.describe(name)
+    return None
+
+
+def _may_hold(default: Any, member: Any) -> bool:
+    kinds = {default.__class__, member.__class__}
+    return len(kinds) == 1 or NoneType in kinds or kinds == {int, float}
 
 
 def _renamed_objects(

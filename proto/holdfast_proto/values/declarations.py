@@ -261,6 +261,12 @@ def writer_among(classes: Iterable[Declaration], members: Set[str]) -> Declarati
     return max(fitting, key=lambda pair: pair[0])[1] if fitting else None
 
 
+def lacked_fields(senders: Iterable[Declaration], readers: Iterable[Declaration]) -> list[Field]:
+    """Return the fields that the senders' classes have, and the readers' classes of the same names do not."""
+    known = {field[:2] for each in readers for field in each.fields}
+    return [field for each in senders for field in each.fields if field[:2] not in known]
+
+
 def releases_of(classes: Iterable[Declaration]) -> dict[str, list[str]]:
     """Return, by the name of each class, what identifies its types. Several classes may have one name."""
     releases: dict[str, list[str]] = {}

@@ -28,10 +28,11 @@ from holdfast._handler.journal.rules import FIT_RULES, READING_RULES
 from holdfast._values.coercions import lossy_conversion
 from holdfast._values.fields import Renaming, renamings, unread_members
 from holdfast._values.spelled_bytes import misread_bytes
+from holdfast._values.strict_readers import forbids_members, without_lacked_defaults
 from holdfast.errors import InvalidValue
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
-from holdfast_proto.values.declarations import Declaration, parse_declaration
+from holdfast_proto.values.declarations import Declaration, lacked_fields, parse_declaration
 from holdfast_proto.values.readings import ONE_VALUE
 
 OTHER_CODE = "It was written for another version, and waits for a release that accepts it"
@@ -76,6 +77,8 @@ def read_arguments(
         elif origin.was_read and journal.rules < FIT_RULES:
             reading = _read_as_earlier_sdk(parameters, body, sender, wrap)
         else:
+            if any(map(forbids_members, parameters.serdes.values())):
+                body = _without_new_defaults(parameters, body, sender, own)
             reading = read_by_name(parameters, body, sender, wrap)
             loss = loss_of(sender, own, origin.retired, body, reading.value, parameters.serdes.values())
             if problem := loss or misreading_of(parameters, body, sender, own):
@@ -89,6 +92,11 @@ def read_arguments(
         raise
     check_fields(origin.newer_fields, body, reading.value)
     return reading.arguments
+
+
+def _without_new_defaults(parameters: Parameters, body: bytes, sender: Declaration, own: Declaration) -> bytes:
+    lacked = lacked_fields([sender], [own])
+    return without_lacked_defaults(body, lacked, lambda trial: read_by_name(parameters, trial, sender, None).value)
 
 
 def _has_same_types(sender: Declaration, own: Declaration) -> bool:

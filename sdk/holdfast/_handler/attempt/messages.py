@@ -30,6 +30,7 @@ from holdfast._handler.journal.waiter import ExpectedType
 from holdfast._sdk_logger import SdkLogger
 from holdfast._values.notes import for_reader
 from holdfast._values.spelled_bytes import misread_bytes
+from holdfast._values.strict_readers import forbids_members, without_lacked_defaults
 from holdfast._values.unions import with_text_marked
 from holdfast.errors import AttemptStopped, InvalidValue, TerminalError
 from holdfast.serde import Serde, type_name
@@ -41,6 +42,7 @@ from holdfast_proto.values.declarations import (
     classes_of_message,
     is_from_other_release,
     is_other_release,
+    lacked_fields,
     releases_of,
 )
 from holdfast_proto.values.readings import PROMISE
@@ -128,6 +130,8 @@ class MessageReader:
         try:
             content = read_under(self._journal.rules, partial(for_reader, self._serde), sent.value.content)
             content = with_text_marked(self._serde, content)
+            if sent.value.declaration and forbids_members(self._serde):
+                content = self._without_new_defaults(sent.value, content)
             self._value = read_under(self._journal.rules, serde.deserialize, content)
         except (ValueError, TypeError, TerminalError) as error:
             return error
@@ -139,6 +143,14 @@ class MessageReader:
             self._value = None
             return InvalidValue(f"it is of the class {name[:80]}, which shares no field with that type")
         return None
+
+    def _without_new_defaults(self, sent: pb.Value, content: bytes) -> bytes:
+        """Remove the fields that only another release of the reader's classes has, and that are at their defaults."""
+        read = classes_read_by(self._serde)
+        others = [each for each in self._foreign_classes(sent) if is_other_release(each, releases_of(read))]
+        if not others or self._journal.rules < FIT_RULES:
+            return content
+        return without_lacked_defaults(content, lacked_fields(others, read), self._serde.deserialize)
 
     def _foreign_classes(self, sent: pb.Value) -> list[Declaration]:
         """Return the classes of a message, or nothing if the reader has them all as they are, which is usual."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from holdfast._calls import wire
 from holdfast._handler.attempt.invocation import Invocation, outside_replay
-from holdfast._handler.attempt.newer_fields import ForeignValue, must_wait, wait_for_fields
+from holdfast._handler.attempt.newer_fields import ForeignValue, for_strict_reader, must_wait, wait_for_fields
 from holdfast._handler.attempt.received import TYPED_SERDES, stable
 from holdfast._handler.attempt.state import State
 from holdfast._handler.journal.journal import Journal
@@ -102,6 +102,8 @@ def read_item(
     journal: Journal, invocation: Invocation, what: str, serde: Serde[Any], place: tuple[str, int], content: bytes
 ) -> Any:
     """Read an item of a list. ``place`` is for `stable`. Raises InvalidValue if this code can't read all of it."""
+    if invocation.newer_fields:
+        content = for_strict_reader(journal, invocation.newer_fields, content, serde)
     try:
         item = wire.read_value(stable(journal, *place, serde), for_reader(serde, content), what)
     except InvalidValue as error:

@@ -363,3 +363,33 @@ async def test_a_job_keeps_a_new_field_although_its_release_has_added_a_paramete
     ):
         jobs = [await client.send(pay, NEW(**REDUCED)) for _ in range(4)]
         assert [await each.result() for each in jobs] == [80] * 4
+
+
+async def test_a_run_on_a_canary_moves_to_the_version_in_use_if_that_fits(node):
+    def release(name):
+        kind = make_dataclass("Order", [(name, int, field(default=0))])
+        cart, runs = VirtualObject("canary"), []
+
+        @cart.handler
+        async def keep(ctx: ObjectContext, cents: int | str) -> None:
+            ctx.set("order", {name: cents})
+
+        @cart.handler
+        async def total(ctx: ObjectContext) -> str:
+            runs.append(ctx.key)
+            await ctx.sleep(0.01)
+            return repr(await ctx.get("order", kind))
+
+        return cart, runs
+
+    (in_use, _), (canary, runs) = release("rebate"), release("discount")
+    async with worker(node, "canary-1", in_use), Client(node.address) as client, asyncio.timeout(120):
+        for key, cents in (("fitting", 3), ("unfit", "three")):
+            await client.call_by_name("canary", "keep", cents, key=key)
+        async with worker(node, "canary-2", canary, ramp=99):
+            fitting, unfit = [await client.send_by_name("canary", "total", key=key) for key in ("fitting", "unfit")]
+            assert await fitting.result() == "Order(rebate=3)"
+            reason = "stranded: it can't continue in version canary-1"
+            await soon(lambda: reason in node.done("invocations", "why", unfit.id), "neither fits")
+            assert 0 < runs.count("fitting") < 10
+            assert 0 < runs.count("unfit") < 10

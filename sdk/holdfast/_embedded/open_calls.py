@@ -10,7 +10,7 @@ content is a digest of the request.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
@@ -25,6 +25,7 @@ from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.system.wall_clock import wall_clock_ms
+from holdfast_proto.values.bodies import sorted_json
 
 RECENT_MS = 3_600_000
 """A call continues one that was interrupted at most this long ago. An older one may be that of yesterday's cron job."""
@@ -36,7 +37,8 @@ _IGNORED_HEADERS = ("x-holdfast-", "x-restate-", "content-type", "traceparent", 
 def digest_of_call(target: pb.Target, headers: Mapping[str, str], body: bytes) -> bytes:
     """Equal calls have the same target, input and headers, apart from the headers that Holdfast and tracing add."""
     own_headers = sorted(each for each in headers.items() if not each[0].startswith(_IGNORED_HEADERS))
-    return sha256(msgspec.msgpack.encode((target.service, target.handler, target.key, own_headers, body))).digest()
+    parts = target.service, target.handler, target.key, own_headers, sorted_json(body)
+    return sha256(msgspec.msgpack.encode(parts)).digest()
 
 
 @dataclass(slots=True)
@@ -87,18 +89,17 @@ class OpenCalls:
             if not call.is_recent and not await self._needs_continuing(call, connection):
                 self.close(call.invocation_id)
 
-    async def take_earlier(self, digests: Iterable[bytes], connection: Connection) -> OpenCall | None:
-        """Return an earlier block's call with one of these digests. Each is returned once. Raises IngressError."""
-        for digest in digests:
-            while equal := self._earlier.get(digest):
-                call = equal.pop()
-                try:
-                    if call.invocation_id in self._by_id and await self._needs_continuing(call, connection):
-                        return call
-                except BaseException:
-                    equal.append(call)
-                    raise
-                self.close(call.invocation_id)
+    async def take_earlier(self, digest: bytes, connection: Connection) -> OpenCall | None:
+        """Return an earlier block's call with this digest. Each is returned once. Raises IngressError."""
+        while equal := self._earlier.get(digest):
+            call = equal.pop()
+            try:
+                if call.invocation_id in self._by_id and await self._needs_continuing(call, connection):
+                    return call
+            except BaseException:
+                equal.append(call)
+                raise
+            self.close(call.invocation_id)
         return None
 
     async def _needs_continuing(self, call: OpenCall, connection: Connection) -> bool:
@@ -137,6 +138,7 @@ class OpenCalls:
     @contextmanager
     def waiting_for(self, call: OpenCall) -> Generator[None]:
         """Keep a call recent while the script waits for it."""
+        timer: asyncio.TimerHandle
 
         def renew_periodically() -> None:
             nonlocal timer

@@ -78,10 +78,9 @@ class _ScriptCaller(Caller):
             return await super()._invoke(request, output, options, serialize)
         with sorting_dicts():
             digest = digest_of_call(target, request.headers, serialize())
-        as_sent = digest_of_call(target, request.headers, request.body)  # An adopted call has only this digest.
         timeout = options.get("timeout", DEFAULT_TIMEOUT)
         await self._script.connection.connect()  # Otherwise a later call could pass those that wait for the connection.
-        call = earlier = await calls.take_earlier((digest, as_sent), self._connection)
+        call = earlier = await calls.take_earlier(digest, self._connection)
         if call is None:
             request.idempotency_key = f"script-{uuid4().hex}"
             key = target.key if target.HasField("key") else None

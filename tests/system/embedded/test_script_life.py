@@ -1,4 +1,4 @@
-"""One script through its life: it crashes, has a bug, is fixed, is edited, and runs again the next day."""
+"""One script through its life: it crashes, has a bug, is fixed, is edited, and runs again once its key has expired."""
 
 import re
 import signal
@@ -28,10 +28,10 @@ with Embedded([reports], "data") as client:
     print("total", client.call(yearly, idempotency_key="2030", timeout=None))
 """
 # Python imports this in the node's process too.
-NEXT_DAY = """
+NEXT_MONTH = """
 import time
 now, now_ns = time.time, time.time_ns
-time.time, time.time_ns = lambda: now() + 90_000, lambda: now_ns() + 90_000 * 10**9
+time.time, time.time_ns = lambda: now() + 2_700_000, lambda: now_ns() + 2_700_000 * 10**9
 """
 
 
@@ -80,6 +80,6 @@ def test_a_script_through_its_life(tmp_path, monkeypatch):
     assert re.search(r"stored result .* new idempotency_key", said)
 
     (tmp_path / "clock").mkdir()
-    (tmp_path / "clock" / "sitecustomize.py").write_text(NEXT_DAY)
+    (tmp_path / "clock" / "sitecustomize.py").write_text(NEXT_MONTH)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "clock"), prepend=":")
     assert run(months=(7, 8)) == ((0, "7 8 total 150"), "")

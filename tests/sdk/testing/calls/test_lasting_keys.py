@@ -20,6 +20,7 @@ from tests.sdk.testing.step_tools import detail_of, unconsumed
 class Bank:
     def __init__(self, **options: Any) -> None:
         self.paid: list[int] = []
+        self.corrections: dict[int, int] = {}
         bank, office = Service("bank", **options), Service("office")
         orders = Workflow("orders", **{name: each for name, each in options.items() if "idempotency" not in name})
         self.services = [bank, office, orders]
@@ -38,9 +39,9 @@ class Bank:
 
         @office.handler
         async def settle(ctx: Context, how: str, amounts: list[int]) -> str:
-            await ctx.run(lambda: None, name="begin")
             keyed, result = ctx.options(idempotency_key="k"), ""
-            for cents in amounts:
+            for asked in amounts:
+                cents = await ctx.run(self.correct, asked, name=f"check {asked}")
                 if how == "call":
                     result = await keyed.call(self.pay, cents)
                 else:
@@ -48,6 +49,9 @@ class Bank:
             return result or await ctx.attach(await sent.invocation_id, str)
 
         self.pay, self.place, self.settle = bank.handler(pay), place, settle
+
+    def correct(self, cents: int) -> int:
+        return self.corrections.get(cents, cents)
 
 
 class Salted:
@@ -194,13 +198,17 @@ async def test_a_sender_that_corrects_its_input_gets_the_result() -> None:
         assert await engine.call(bank.settle, "send", [500, 9500, 500]) == SECRET
 
 
-async def test_a_reset_does_not_give_a_refused_call_the_result_of_its_callers_other_call() -> None:
+async def test_a_refused_call_is_compared_again_after_a_reset() -> None:
     bank = Bank()
     async with Engine(bank.services) as engine:
         settling = await engine.send(bank.settle, "call", [500, 9500])
         assert await code_of(settling.result()) == 422
-        await settling.reset()
-        assert await code_of(settling.result()) == 422
+        for step in (None, "check 9500"):
+            await settling.reset(from_step=step)
+            assert await code_of(settling.result()) == 422
+        bank.corrections[9500] = 500
+        await settling.reset(from_step="check 9500")
+        assert await settling.result() == SECRET
 
 
 @pytest.mark.parametrize("later", ["1s", "3d"])

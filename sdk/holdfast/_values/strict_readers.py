@@ -14,6 +14,7 @@ from holdfast_proto.values.notes import trailer_of
 from holdfast_proto.values.schemas import is_default
 
 _decode = msgspec.json.Decoder(float_hook=lambda number: msgspec.Raw(number.encode())).decode
+_REFUSALS = (ValueError, TypeError, LookupError, AttributeError, RecursionError)
 _Members = set[tuple[int, str]]
 """The id of each JSON object with the name of one of its members."""
 
@@ -42,19 +43,19 @@ def _forbids(kind: Any) -> bool:
 
 
 def without_lacked_defaults(content: bytes, lacked: Iterable[LackedField], read: Callable[[bytes], Any]) -> bytes:
-    """Return JSON without the ``lacked`` fields that are at their defaults, or unchanged if ``read`` refuses that too.
+    """Return JSON without the ``lacked`` fields that are at their defaults, if ``read`` accepts it only without them.
 
     Another class, or a dict, may have a member of the same name. Only a trial reading shows which objects lack it.
     """
     fields = [each for each in lacked if not each.name.isascii() or each.name.encode() in content]
-    if not fields:
+    if not fields or _accepts(read, content):  # Another member of a union may have those fields.
         return content
     try:
         data = _decode(content)
         if not (unused := set(_at_defaults(data, fields))):
             return content
         value = read(msgspec.json.encode(_without(data, unused)) + trailer_of(content))
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):  # The reading proper reports that.
+    except _REFUSALS:  # The reading proper reports that.
         return content
     dropped = {
         (id(sent), name)
@@ -64,6 +65,14 @@ def without_lacked_defaults(content: bytes, lacked: Iterable[LackedField], read:
         if owner is record
     }
     return msgspec.json.encode(_without(data, unused & dropped)) + trailer_of(content)
+
+
+def _accepts(read: Callable[[bytes], Any], content: bytes) -> bool:
+    try:
+        read(content)
+    except _REFUSALS:
+        return False
+    return True
 
 
 def _at_defaults(data: Any, fields: list[LackedField]) -> Iterator[tuple[int, str]]:

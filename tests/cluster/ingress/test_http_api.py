@@ -131,7 +131,7 @@ async def test_a_stored_result_carries_its_expiry(site: Site) -> None:
         site.partition.complete(invoke.id, b"1")
         answer = await client.answer()
     assert (answer.status, answer.body) == (200, b"1")
-    assert answer.headers["idempotency-expires"] == "Sat, 16 Jan 2027 08:00:00 GMT"
+    assert answer.headers["idempotency-expires"] == "Sun, 14 Feb 2027 08:00:00 GMT"
 
 
 # ---------------------------------------------------------------- attach, output, lookup

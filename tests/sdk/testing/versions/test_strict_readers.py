@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from pydantic import ConfigDict, create_model
 
+from holdfast import Context, Service
 from holdfast.testing import Engine
 from tests.sdk.testing.versions.test_changed_state import PLACES, release
 from tests.sdk.testing.versions.test_retyped_fields import shop_of
@@ -42,6 +43,19 @@ async def test_an_input_and_a_signal_wait_only_if_the_new_field_is_set(make):
     old, new = make(item=ITEM), make(item=ITEM, note=NOTE)
     assert await read_when_sent(old, new(item=5)) == [5, 5]
     assert await read_when_sent(old, new(item=5, note="gift")) == []
+
+
+async def test_a_member_of_a_union_that_has_the_field_gets_it():
+    narrow, wide, service = model(item=ITEM), model("Gift", item=ITEM, note=(str, ...)), Service("shop")
+
+    @service.handler
+    async def wait(ctx: Context) -> str:
+        return repr(await ctx.signal("order", narrow | wide))
+
+    async with Engine([service]) as engine:
+        run = await engine.send(wait)
+        await engine.signal(run.id, "order", model(item=ITEM, note=NOTE)(item=5, note="none"))
+        assert await run.result() == "Gift(item=5, note='none')"
 
 
 async def test_a_member_of_the_same_name_stays_in_another_class_and_in_a_dict():

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from holdfast import IngressError, RetryableError, RetryPolicy, Service, TerminalError, step_attempt
+from holdfast import RetryableError, RetryPolicy, Service, TerminalError, step_attempt
 
 newsletter = Service("newsletter")
 READERS = ("ada@example.org", "bob@busy.example.org", "carol")
@@ -16,11 +16,7 @@ outcomes: dict[str, str] = {}
 @newsletter.task
 def publish(issue: int) -> None:
     for address in READERS:
-        try:
-            deliver.options(idempotency_key=f"{issue} {address}", priority="low").send(issue, address)
-        except IngressError as error:
-            if error.code != 409:  # This job is being repeated, and that mail has bounced since its first run.
-                raise
+        deliver.options(idempotency_key=f"{issue} {address}", priority="low").send(issue, address)
 
 
 @newsletter.task

@@ -49,7 +49,7 @@ class JobConnection:
             self.job, first_digest = self._keyed.setdefault((task.path, key), (new, digest))
             if digest != first_digest:
                 raise IngressError(f"this idempotency key of {task.path} was used with other arguments", OTHER_BODY)
-            if (first := self.job.state).failed:
+            if (first := self.job.state).failed and sent.request.refuses_failed_key:
                 problem = f"nothing was started, because this idempotency key names {first.id}, which has failed"
                 raise ingress_error(CONFLICT, f"{problem}. To start over, use a new key", first.id, Reason.FAILED_KEY)
         if self.job is new:

@@ -78,6 +78,7 @@ async def test_open_and_start_describe_the_attempt(bench: Bench) -> None:
         stores_increments=True,
         rules=CURRENT_RULES,
         max_attempts=5,
+        is_max_attempts_set=True,
         counted_failures=2,
         load=HAS_BEGUN,
         has_load=True,

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from holdfast import Context, IngressError, Service, TerminalError, Workflow, WorkflowContext
-from holdfast.testing import Engine
+from holdfast.testing import Engine, eager
 from holdfast_partition_processor.leader.processor import PartitionProcessor
 from holdfast_partition_processor.model.command import FORMAT_VERSION, PEER_FORMAT_MIN
 
@@ -48,6 +48,18 @@ async def index(ctx: Context, version: int) -> None:
 @shop.handler
 async def relay(ctx: Context) -> None:
     ctx.options(idempotency_key="k").send(export_one, 1)
+
+
+@shop.task
+def export_all() -> None:
+    for hour in (1, 0):
+        export_one.options(idempotency_key=str(hour)).send(hour)
+
+
+@shop.task
+async def export_all_async() -> None:
+    for hour in (1, 0):
+        await export_one.options(idempotency_key=str(hour)).asend(hour)
 
 
 @pytest.fixture
@@ -153,3 +165,22 @@ async def test_only_the_report_waits_for_the_end_of_an_upgrade(monkeypatch: pyte
             await engine.send(export_one, 1, idempotency_key="k")
         engine._driver.node._processor.raise_format(FORMAT_VERSION)
         assert await with_dropped_starts(engine) == [refused.value.invocation_id]
+
+
+@pytest.mark.parametrize("job", [export_all, export_all_async])
+async def test_a_job_that_repeats_its_sends_gets_past_one_that_has_failed(engine: Engine, job) -> None:
+    is_down.append(True)
+    await engine.options(idempotency_key="1").send(export_one, 1)
+    await engine.advance("1s")
+    await engine.call(job)
+    await engine.advance("1s")
+    assert exported == [0]
+
+
+def test_so_does_an_eager_job() -> None:
+    is_down[:], exported[:] = [True], []
+    with eager():
+        with pytest.raises(TerminalError):
+            export_one.options(idempotency_key="1").send(1)
+        export_all.send().result()
+    assert exported == [0]

@@ -267,7 +267,7 @@ async def test_no_message_between_partitions_overtakes_one_that_failed(nodes: No
     def deliver(sequence: int) -> None:
         message = Ingest(3, sequence, Cancel(ID))
         nodes.routers["a"].deliver(
-            0, message, lambda _: outcomes.append(f"durable {sequence}"), lambda: outcomes.append(f"failed {sequence}")
+            0, message, lambda *_: outcomes.append(f"durable {sequence}"), lambda: outcomes.append(f"failed {sequence}")
         )
 
     deliver(1)
@@ -294,7 +294,7 @@ async def test_large_messages_for_a_node_wait_until_it_has_acknowledged_earlier_
 
     def deliver(source: int, size: int) -> None:
         call = Invoke(ID, Target("greeter", "greet", None, HandlerType.SERVICE), bytes(size))
-        nodes.routers["a"].deliver(0, Ingest(source, 1, call), lambda _: acknowledged.append(source), lambda: None)
+        nodes.routers["a"].deliver(0, Ingest(source, 1, call), lambda *_: acknowledged.append(source), lambda: None)
 
     deliver(1, 100_000)
     with pytest.raises(Overloaded):
@@ -315,7 +315,8 @@ async def test_a_leader_tells_another_node_which_records_of_a_producer_it_drops(
     call = Invoke(ID, Target("greeter", "greet", None, HandlerType.SERVICE), b"")
     duplicates: list[bool] = []
     for sequence in (9, 10, 21, 22):
-        nodes.routers["a"].deliver(0, Ingest(producer, sequence, call), duplicates.append, pytest.fail)
+        record = Ingest(producer, sequence, call)
+        nodes.routers["a"].deliver(0, record, lambda is_duplicate, _: duplicates.append(is_duplicate), pytest.fail)
     await nodes.asked("b", 4)
     for _, durable, _ in leader.deliveries:
         durable()

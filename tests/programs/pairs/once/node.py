@@ -166,6 +166,7 @@ class WholeNode(InMemoryNode):
             directory=Path(DIRECTORY),
             fail=self._failed,
             files=mock.Mock(),
+            filling=mock.Mock(),
             fabric=None,
             outdated_peers={},
             log=self._log,

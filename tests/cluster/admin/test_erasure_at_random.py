@@ -239,7 +239,10 @@ async def use_services(ctx: ObjectContext, data: Data) -> None:
 async def share(ctx: ObjectContext, data: Data) -> None:
     ctx.send(joint_batch, data)
     ctx.send(book["all"], data)
-    await ctx.call(ship, data, idempotency_key="the parcel")
+    try:
+        await ctx.call(ship, data, idempotency_key="the parcel")
+    except TerminalError:  # The other customer came first. A refused call alone would not share the work.
+        await ctx.attach(ship, idempotency_key="the parcel")
 
 
 @dataclass

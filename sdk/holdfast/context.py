@@ -787,7 +787,7 @@ class Context(ABC):
         """Publish an event, exactly once, as in ``ctx.publish(paid[order], payment)``; see `holdfast.event`.
 
         The future tells who has received it, and need not be awaited. For 30 days, events with the same name, key and
-        ``idempotency_key`` count as one.
+        ``idempotency_key`` count as one. A shorter ``retention`` of the event shortens that, but never below a day.
         """
         raise NotImplementedError
 

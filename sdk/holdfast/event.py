@@ -50,7 +50,8 @@ class Event(Generic[T]):
     def __init__(self, name: str, type: TypeForm[T] | Serde[T], *, retention: Duration = ...) -> None: ...
     def __init__(self, name: str, type: Any = None, *, retention: Duration = events.RETENTION_MS / 1000) -> None:
         """``retention`` is how long an event that this program publishes is kept for waits that begin later: by
-        default 30 days. Raises DefinitionError."""
+        default 30 days. Its idempotency key lasts as long, but at least a day and at most 30. Raises
+        DefinitionError."""
         if not isinstance(name, str):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise DefinitionError(f"the name of an event must be a str, as in Event('order.paid', Payment): {name!r}")
         try:

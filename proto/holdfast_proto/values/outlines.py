@@ -31,13 +31,17 @@ _ROOT = ""
 _Path = tuple[str | int, ...]
 
 
-def outline_of(body: bytes, declaration: Declaration) -> bytes:
-    """Return the outline of an input; nothing if it is no JSON, or exceeds a limit."""
+def outline_of(body: bytes, declaration: Declaration, *, has_sets: bool = False) -> bytes:
+    """Return the outline of an input; nothing if it is no JSON, or exceeds a limit.
+
+    With ``has_sets``, the order of arrays does not count, since a declaration does not say which of them are sets.
+    """
     if len(body) > BODY_BYTES_MAX:
         return b""
     walk = _Walk(declaration)
     try:
         value = json.loads(body.decode(), parse_float=_number) if body else {}
+        value = _with_sorted_arrays(value, 0) if has_sets else value
         if body and declaration.shape.startswith(ONE_VALUE):
             value = {declaration.only_name: value}
         walk.visit(value, _ROOT, (), declaration.defaults if declaration.shape or not body else None)
@@ -49,9 +53,9 @@ def outline_of(body: bytes, declaration: Declaration) -> bytes:
     return b"".join(_digest(name, _NAME_BYTES) + _digest(values, _VALUE_BYTES) for name, values in found)
 
 
-def repeats(first: bytes, body: bytes, declaration: Declaration) -> bool:
+def repeats(first: bytes, body: bytes, declaration: Declaration, *, has_sets: bool = False) -> bool:
     """Return whether an input has the value of the outline ``first``, apart from members that its sender lacks."""
-    earlier, later = _entries(first), _entries(outline_of(body, declaration))
+    earlier, later = _entries(first), _entries(outline_of(body, declaration, has_sets=has_sets))
     if declaration.shape and not declaration.has_unlisted_fields:
         parameters = declaration.shape.removeprefix(ONE_VALUE).split(",")
         names = {_digest(name, _NAME_BYTES) for name in (*parameters, *(each.name for each in declaration.fields))}
@@ -61,8 +65,9 @@ def repeats(first: bytes, body: bytes, declaration: Declaration) -> bool:
 
 def messages_agree(first: bytes, first_declaration: str, second: bytes, second_declaration: str) -> bool:
     """Like `repeats`, for two messages such as events."""
-    outline = outline_of(first, _as_input(first_declaration))
-    return repeats(outline, second, _as_input(second_declaration))
+    has_sets = any(each.sets for text in (first_declaration, second_declaration) for each in classes_of_message(text))
+    outline = outline_of(first, _as_input(first_declaration), has_sets=has_sets)
+    return repeats(outline, second, _as_input(second_declaration), has_sets=has_sets)
 
 
 def _as_input(text: str) -> Declaration:
@@ -102,6 +107,16 @@ class _Walk:
                     self.visit(value[key], key, (*path, key))
         else:
             self.found[name].append((path, value))
+
+
+def _with_sorted_arrays(value: Any, depth: int) -> Any:
+    if depth > DEPTH_MAX:
+        raise RecursionError("the value is nested too deeply")
+    if isinstance(value, list):
+        return sorted((_with_sorted_arrays(item, depth + 1) for item in value), key=json.dumps)
+    if isinstance(value, dict):
+        return {key: _with_sorted_arrays(value[key], depth + 1) for key in sorted(value)}
+    return value
 
 
 def _number(text: str) -> int | float | list[str]:

@@ -42,8 +42,8 @@ RESTORED = 412
 def digests_of(record: pb.IngestRecord, content: bytes, previous: pb.RecordDigests) -> pb.RecordDigests:
     """Return the digests of a record that follows the one with ``previous``. They are stored, so they must not change.
 
-    ``content`` is the body with sorted dicts, and before any codec, whose keys may be rotated. Headers don't count,
-    since they may hold a trace's id.
+    ``content`` is the body with sorted dicts and sets, and before any codec, whose keys may be rotated. Headers don't
+    count, since they may hold a trace's id.
     """
     target = record.target
     digest = _hash(f"{target.service}/{target.handler}/{len(target.key)}/{target.key}".encode() + content)
@@ -191,6 +191,14 @@ class RecordStream:
         self._task.result()
         if self._window:
             raise Unavailable(f"the node ended the stream; {self._unacknowledged_advice()}")
+        if self.last_dropped == self._last > self._last_compared:
+            logger.warning(
+                "the cluster dropped the last records of producer %r, up to offset %d, as repeats, and could not "
+                "compare their content. That is right if you are resending a part of a sequence; a new one needs a new "
+                "name",
+                self._producer,
+                self.last_dropped,
+            )
 
     async def close(self) -> None:
         """Stop sending. Unacknowledged records may or may not become durable."""
@@ -208,13 +216,6 @@ class RecordStream:
                 self._producer,
                 len(self.failed_keys),
                 *min(self.failed_keys.items()),
-            )
-        if self.last_dropped > self._last_compared:
-            logger.warning(
-                "the cluster dropped records of producer %r, such as offset %d, as repeats, and could not compare "
-                "their content. That is right if you are resending a sequence; a new one needs a new name",
-                self._producer,
-                self.last_dropped,
             )
 
     # ------------------------------------------------------------ internals

@@ -1,7 +1,7 @@
-"""Lets a request with an idempotency key match an earlier one whose dicts had another order.
+"""Lets a request with an idempotency key match an earlier one whose dicts or sets had another order.
 
 A node compares the bodies, but it can't sort ciphertext, and may have kept only a digest. So the client serialises the
-value a second time with sorted dicts, and sends the digest of that too.
+value a second time with those sorted, and sends the digest of that too.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from holdfast._client.connection import CodedConnection, Connection
-from holdfast._values.order import sorting_dicts
+from holdfast._values.mode import Mode, in_mode
 from holdfast_proto.values.bodies import digest_of
 from holdfast_proto.values.notes import NOTE_ENDINGS
 
 
 def with_sorted_dicts(body: bytes, serialize: Callable[[], bytes]) -> bytes:
-    """Return the body that ``serialize`` has returned, as it is with its dicts sorted."""
-    if b"{" not in body and not body.endswith(NOTE_ENDINGS):
+    """Return the body that ``serialize`` has returned, as it is with its dicts and sets sorted."""
+    if b"{" not in body and b"[" not in body and not body.endswith(NOTE_ENDINGS):
         return body
-    with sorting_dicts():
+    with in_mode(Mode.canonical):
         return serialize()
 
 

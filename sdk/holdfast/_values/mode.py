@@ -28,6 +28,8 @@ class Mode(msgspec.Struct, frozen=True):
     writes_relationships: bool = True
     writes_unset_fields: bool = True
     sorts_dicts: bool = False
+    sorts_all_sets: bool = False
+    """Also sort the sets that journals hold in their own order; see `sort_sets`."""
     enforces_row_rules: bool = False
     """Validate a table's constraints. The handler of an HTTP caller's input relies on that."""
     keeps_subclasses: bool = False
@@ -59,6 +61,10 @@ class Mode(msgspec.Struct, frozen=True):
     def sorted(self) -> Mode:
         """Return the mode that writes the very bytes of release 0.4."""
         return replace(self.as_release_0_4(), sorts_dicts=True)
+
+    def canonical(self) -> Mode:
+        """Return the mode in which equal values have equal bytes, however their dicts and sets were filled."""
+        return replace(self.sorted(), sorts_all_sets=True)
 
     def for_http_input(self) -> Mode:
         return replace(self, enforces_row_rules=True)

@@ -14,6 +14,7 @@ from uuid import UUID
 import msgspec
 
 from holdfast._values.changes import SCALARS, cached_by_class
+from holdfast._values.mode import MODE
 
 _NUMBERS = int | float | Decimal | UUID
 _CONTAINERS = (list, dict)
@@ -24,9 +25,21 @@ def sort_sets(value: Any, plain: Any) -> Any:
     """Return ``plain``, the serialised form of ``value`` as builtin types, with the lists that came from sets sorted.
 
     Parts whose order is already deterministic stay unchanged, because existing journals contain them in that order:
-    sets of numbers, and the output of the user's own serialisers.
+    sets of numbers, and the output of the user's own serialisers. Only `Mode.canonical` sorts those too.
     """
-    return amended(value, plain, _sorted_if_set)
+    return amended(value, plain, _sorted_if_any_set if MODE.get().sorts_all_sets else _sorted_if_set)
+
+
+def _sorted_if_any_set(value: object, plain: Any) -> Any:
+    if plain.__class__ is list:
+        return sorted(plain, key=_text) if isinstance(value, set | frozenset) else plain
+    kind: Any = type(value)
+    if (layout := _layout_of(kind)) is None or not layout.own_serialisers:
+        return plain
+    fields = {name: getattr(value, layout.attributes.get(name, name), None) for name in plain}
+    return {
+        name: _sorted_if_any_set(fields[name], made) if made.__class__ is list else made for name, made in plain.items()
+    }
 
 
 def _sorted_if_set(value: Any, plain: Any) -> Any:

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext, is_well_formed
 from holdfast_partition_processor.machine.events import expiry, fan_out, matching, offers, records, rows
 from holdfast_partition_processor.machine.journal.notification import completion
-from holdfast_partition_processor.machine.retention import unconsumed
+from holdfast_partition_processor.machine.retention import key_expiry, unconsumed
 from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import Outcome
@@ -52,11 +52,7 @@ from holdfast_partition_processor.model.features.event import (
     position_key,
 )
 from holdfast_partition_processor.model.ids import PARTITION_KEY_BYTES, event_id, invocation_id_of, publication_id
-from holdfast_partition_processor.model.operations.failed_work import (
-    DEFAULT_RETENTION_MS,
-    KEY_RETENTION_MS,
-    LATE_REPEAT_MS,
-)
+from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, LATE_REPEAT_MS
 from holdfast_partition_processor.model.tables import TimerKind
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events
@@ -128,7 +124,9 @@ def apply_publish(context: ApplyContext, command: c.PublishEvent) -> None:
                 context.set_timer(context.now_ms, t.timer(TimerKind.RECEIPT, record_id))
         context.storage.put(t.EVENT_PUBLICATIONS, b"", record_id, publication)
         is_lasting = _has_idempotency_key(command) and context.format >= LASTING_KEYS_FORMAT
-        due_ms = context.now_ms + (KEY_RETENTION_MS if is_lasting else DEFAULT_RETENTION_MS)
+        due_ms = context.now_ms + (
+            key_expiry.event_key_ms(command.retention_ms) if is_lasting else DEFAULT_RETENTION_MS
+        )
         context.set_timer(due_ms, t.timer(TimerKind.EXPIRE_EVENT_RECORD, record_id))
     _answer(context, command, receipt)
 

@@ -307,7 +307,7 @@ def apply_attach(context: ApplyContext, command: c.Attach) -> None:
         owners.note_attach(context, update, command.sink.caller)
     if command.follows_reset and (update is None or update.row.result_purged):
         gone_callees.report(context, command.sink)
-    elif update is not None and command.sink.caller in update.row.refused_callers:
+    elif update is not None and used_keys.refuses_attach(update.row, command.sink):
         context.respond(command.sink, value=None, failure=used_keys.OTHER_INPUT)
     elif update is None:
         context.respond(command.sink, value=None, failure=NOT_FOUND if command.wait or command.must_exist else None)

@@ -2,7 +2,8 @@
 
 A handler's call with other input fails with 422, like a client's, which its leader refuses. A handler's send has no
 result to fail, so it is listed as unconsumed, and its sender gets the 422 if it asks for the result. For that, the row
-of the key's holder lists the callers that it has refused.
+of the key's holder lists the callers that it has refused. One whose call has failed knows that the key names other
+work, so it may attach to that.
 
 A repeat that comes over a day after the work has succeeded may be a late duplicate, or new work from a program that
 reuses its key every week. Nothing tells the two apart, so it is reported as a dropped start, unless the handler sets
@@ -19,10 +20,13 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.cluster.release import COMPARED_CALLS_FORMAT, LASTING_KEYS_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.operations.failed_work import LATE_REPEAT_MS
+from holdfast_proto.journal.framing import MessageType
 
 OTHER_INPUT = c.Failure(422, "this idempotency key was used before, with other input; nothing was started")
 REFUSED_CALLERS_MAX = 256
 """The latest refused callers that a row lists. Each costs 26 bytes whenever the row is written."""
+_BY_SEND = b"s"
+"""Follows the id of a refused caller that has not been told, because it has made a send."""
 
 
 def is_checked(context: ApplyContext, call: c.Invoke) -> bool:
@@ -36,14 +40,27 @@ def refuse_other_input(context: ApplyContext, holder: InvocationUpdate, call: c.
     if not is_checked(context, call):
         return False
     differs = original_input.plainly_differs(context, holder.row, call)
-    others = tuple(each for each in holder.row.refused_callers if each != call.by_id)
-    refused = (*others, call.by_id)[-REFUSED_CALLERS_MAX:] if differs else others
+    sender = call.by_id + _BY_SEND
+    entry = sender if call.sink is None or sender in holder.row.refused_callers else call.by_id
+    others = tuple(each for each in holder.row.refused_callers if each not in (call.by_id, sender))
+    refused = (*others, entry)[-REFUSED_CALLERS_MAX:] if differs else others
     if refused != holder.row.refused_callers:
         holder.row = holder.row.with_extras(refused_callers=refused)
         context.storage.put_invocation(holder.sub, holder.row)
     if differs and call.sink is not None:
         context.respond(call.sink, value=None, failure=OTHER_INPUT)
     return differs
+
+
+def refuses_attach(holder: Invocation, sink: c.ResponseSink) -> bool:
+    """Return whether an attach asks for the result of a refused send, or of a refused call that a reset reopens."""
+    if sink.notification == MessageType.CALL_COMPLETION:
+        return _has_refused(holder, sink.caller)
+    return sink.caller + _BY_SEND in holder.refused_callers
+
+
+def _has_refused(holder: Invocation, caller: bytes) -> bool:
+    return caller in holder.refused_callers or caller + _BY_SEND in holder.refused_callers
 
 
 def note_if_late(context: ApplyContext, holder: InvocationUpdate, call: c.Invoke) -> None:
@@ -62,7 +79,7 @@ def note_if_late(context: ApplyContext, holder: InvocationUpdate, call: c.Invoke
 
 def is_own_callee(holder: Invocation, call: c.Invoke) -> bool:
     """Return whether the call that a reset repeats has started ``holder``. A refused one has not."""
-    return holder.by_id == call.by_id and call.by_id not in holder.refused_callers
+    return holder.by_id == call.by_id and not _has_refused(holder, call.by_id)
 
 
 def lacks_result(holder: InvocationUpdate | None, call: c.Invoke) -> bool:

@@ -15,6 +15,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.release import KEPT_FAILURES_FORMAT, LASTING_KEYS_FORMAT
 from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RETENTION_MS, KEY_RETENTION_MS
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features import events
 
 _PREFIX = b"key "
 _RETENTION, _EXPIRY = _PREFIX + b"retention ", _PREFIX + b"expiry "
@@ -29,7 +30,12 @@ def note_call(context: ApplyContext, caller: InvocationUpdate, callee: bytes, re
 def note_event(context: ApplyContext, publisher: InvocationUpdate, event: pb.PublishEventCommandMessage) -> None:
     """Record the retention of an event's idempotency key."""
     if context.format >= LASTING_KEYS_FORMAT:
-        note_call(context, publisher, event_subject(event), KEY_RETENTION_MS)
+        note_call(context, publisher, event_subject(event), event_key_ms(event.retention_ms or events.RETENTION_MS))
+
+
+def event_key_ms(retention_ms: int) -> int:
+    """Return how long an idempotency key lasts, given the retention of its event."""
+    return min(max(retention_ms, DEFAULT_RETENTION_MS), KEY_RETENTION_MS)
 
 
 def event_subject(event: pb.PublishEventCommandMessage) -> bytes:

@@ -10,6 +10,9 @@ which replicas of all releases store unchanged for as long as the key.
 Two bodies are also the same if only a release of their sender has made them differ. So from `COMPARED_CALLS_FORMAT` on,
 the row's digest is followed by the body's *gist*: its outline (see `outlines`) or, if a codec has encoded it, a mark
 and a digest of its sender's types. An encoded body can be compared only with another that has those types.
+
+Equal sets may be written in different orders, so the order of arrays does not count if the input's types have sets. A
+body whose order may vary, and that is too large to be put in order, has its tally as its gist.
 """
 
 from __future__ import annotations
@@ -28,10 +31,10 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.events import CODED_AT_RANDOM, CODED_HEADER, EVENT_HEADER
 from holdfast_proto.journal.framing import CODEC_MARK, HEADER_BYTES
 from holdfast_proto.values import outlines
-from holdfast_proto.values.bodies import DIGEST_BYTES, digest_of, sorted_json
+from holdfast_proto.values.bodies import DIGEST_BYTES, SORTED_BYTES_MAX, digest_of, sorted_json, tally_of
 from holdfast_proto.values.declarations import Declaration, declaration_in, parse_declaration
 
-_OUTLINE, _ENCODED = b"o", b"e"
+_OUTLINE, _OUTLINE_WITH_SETS, _TALLY, _ENCODED = b"o", b"s", b"t", b"e"
 """The first byte of a gist."""
 
 
@@ -39,7 +42,8 @@ def keep_digest(context: ApplyContext, update: InvocationUpdate) -> None:
     """Record the digest, because the journal's first entry is about to be deleted. The caller must save the row."""
     if context.format >= COMPARED_CALLS_FORMAT:
         if update.row.has_key and (first := _stored_input(context.storage, update.row)) is not None:
-            update.row = replace(update.row, input_digest=digest_of(sorted_json(_body(first))) + _gist(first))
+            gist = _gist(first, _may_have_sets(first, update.row.by))
+            update.row = replace(update.row, input_digest=digest_of(sorted_json(_body(first))) + gist)
     elif update.row.idempotency_key is not None and context.format >= INPUT_DIGEST_FORMAT:
         body = _stored_body(context.storage, update.row)
         if body is not None:
@@ -50,19 +54,41 @@ def differs_by_value(storage: t.TableReader, row: Invocation, call: Invoke) -> b
     """Return whether ``call`` is known to have another value than the invocation was created with."""
     if not _body_differs(storage, row, call):
         return False
-    gist = row.input_digest[DIGEST_BYTES:] if row.input_digest else _gist(_stored_input(storage, row) or b"")
+    body, has_sets = _body(call.input), _may_have_sets(call.input, call.by)
+    first = b"" if row.input_digest else _stored_input(storage, row) or b""
+    has_sets = has_sets or (bool(first) and _may_have_sets(first, row.by))
+    gist = row.input_digest[DIGEST_BYTES:] if row.input_digest else _gist(first, has_sets)
     if not gist:
         return True
-    if gist.startswith(_ENCODED) or _body(call.input).startswith(CODEC_MARK):
-        return gist == _gist(call.input)
-    return not outlines.repeats(gist.removeprefix(_OUTLINE), _body(call.input), _declaration(call.input))
+    if gist.startswith(_ENCODED) or body.startswith(CODEC_MARK):
+        return gist == _gist(call.input, has_sets)
+    if not gist.startswith(_TALLY):
+        is_sorted = gist.startswith(_OUTLINE_WITH_SETS)
+        return not outlines.repeats(gist[1:], body, _declaration(call.input), has_sets=is_sorted)
+    if gist != _TALLY + tally_of(body):
+        return True
+    if has_sets:
+        return False
+    if first:  # It is so rare for only the order to differ that the node can afford to parse both.
+        return sorted_json(_body(first), len(first)) != sorted_json(body, len(body))
+    return InvokedBy.SERVICE not in (row.by, call.by)  # Only clients send the digest of their sorted dicts.
 
 
-def _gist(input: bytes) -> bytes:
+def _may_have_sets(input: bytes, sender: InvokedBy) -> bool:
+    """A handler on 0.10.0 does not declare its sets."""
+    declaration = _declaration(input)
+    is_unknown = sender is InvokedBy.SERVICE and bool(declaration.shape) and not declaration.has_details
+    return bool(declaration.sets) or is_unknown
+
+
+def _gist(input: bytes, has_sets: bool) -> bytes:
     body, declaration = _body(input), _declaration(input)
     if body.startswith(CODEC_MARK):
         return _ENCODED + declaration.digest.encode()[:DIGEST_BYTES]
-    return _OUTLINE + outlines.outline_of(body, declaration)
+    if outline := outlines.outline_of(body, declaration, has_sets=has_sets):
+        return (_OUTLINE_WITH_SETS if has_sets else _OUTLINE) + outline
+    may_vary = body.startswith((b"{", b"[")) and (has_sets or (len(body) > SORTED_BYTES_MAX and b"{" in body))
+    return _TALLY + tally_of(body) if may_vary else _OUTLINE
 
 
 def _declaration(input: bytes) -> Declaration:

@@ -6,6 +6,7 @@ import os
 from dataclasses import field, make_dataclass
 from typing import Any
 
+import pydantic
 import pytest
 
 from holdfast import Context, Event, IngressError, Service, TerminalError, Workflow, WorkflowContext
@@ -48,7 +49,23 @@ class Bank:
                     sent = keyed.send(self.pay, cents)
             return result or await ctx.attach(await sent.invocation_id, str)
 
-        self.pay, self.place, self.settle = bank.handler(pay), place, settle
+        @office.handler
+        async def join(ctx: Context, cents: int) -> str:
+            try:
+                return await ctx.call(self.pay, cents, idempotency_key="k")
+            except TerminalError:
+                await ctx.run(self.correct, cents, name="check")
+                result = await ctx.attach(self.pay, idempotency_key="k")
+                await ctx.run(self.fail_once, name="finish")
+                return f"joined {result}"
+
+        self.pay, self.place, self.settle, self.join = bank.handler(pay), place, settle, join
+        self.is_broken = False
+
+    def fail_once(self) -> None:
+        if self.is_broken:
+            self.is_broken = False
+            raise TerminalError("broken")
 
     def correct(self, cents: int) -> int:
         return self.corrections.get(cents, cents)
@@ -112,6 +129,38 @@ async def test_an_event_and_its_idempotency_key_last_30_days() -> None:
         assert (await engine.publish(paid["o"], 5, idempotency_key="k")).previously_accepted
         await engine.advance("2d")
         assert not (await engine.publish(paid["o"], 5, idempotency_key="k")).previously_accepted
+
+
+@pytest.mark.parametrize(("retention", "days"), [("1m", 1), ("1d", 1), ("5d", 5), ("90d", 30)])
+async def test_an_events_retention_bounds_its_idempotency_key(retention: str, days: int) -> None:
+    paid = Event("paid", int, retention=retention)["o"]
+    async with Engine([Bank().services[0]]) as engine:
+        await engine.publish(paid, 5, idempotency_key="k")
+        await engine.advance(f"{24 * days - 1}h")
+        assert (await engine.publish(paid, 5, idempotency_key="k")).previously_accepted
+        await engine.advance("2h")
+        assert not (await engine.publish(paid, 5, idempotency_key="k")).previously_accepted
+
+
+async def test_a_reset_knows_when_the_key_of_a_brief_event_expires() -> None:
+    paid, shop = Event("paid", int, retention="5d"), Service("shop")
+
+    def finish() -> None:
+        raise TerminalError("broken")
+
+    @shop.handler
+    async def pay(ctx: Context) -> None:
+        await ctx.run(lambda: None, name="begin")
+        await ctx.publish(paid["o"], 5, idempotency_key="k")
+        await ctx.run(finish)
+
+    async with Engine([shop]) as engine:
+        paying = await engine.send(pay)
+        await engine.advance("4d")
+        await paying.reset(from_step="begin")
+        await engine.advance("2d")
+        with pytest.raises(IngressError, match="has expired"):
+            await paying.reset(from_step="begin")
 
 
 @pytest.mark.parametrize(("journal", "days"), [(0, 1), ("1h", 1), ("1d", 1), ("7d", 7)])
@@ -190,6 +239,79 @@ async def test_a_handler_gets_422_for_other_input(how: str, later: str) -> None:
         assert await engine.call(bank.settle, how, [500]) == SECRET
         assert await unconsumed(engine) == [("call", "k", 9500)] * (how == "send")
         assert bank.paid == [500]
+
+
+@pytest.mark.parametrize("step", [None, "check"])
+async def test_a_caller_that_got_422_can_attach(step: str | None) -> None:
+    bank = Bank()
+    async with Engine(bank.services) as engine:
+        assert await engine.call(bank.join, 500) == SECRET
+        assert await engine.call(bank.join, 9500) == f"joined {SECRET}"
+        bank.is_broken = True
+        joining = await engine.send(bank.join, 9500)
+        assert await code_of(joining.result()) == 500
+        await joining.reset(from_step=step, force=step is not None)
+        assert (await joining.result(), bank.paid) == (f"joined {SECRET}", [500])
+
+
+class Tagged(pydantic.BaseModel):
+    tags: set[int]
+    padding: str = ""
+
+
+class Ranked(pydantic.BaseModel):
+    tags: list[int]
+
+
+def keyed_relay(kind: Any, values: list[Any]) -> tuple[Service, Any, Any]:
+    """Return a service, its handler that takes a ``kind``, and one that calls that with one of ``values``."""
+    shop = Service("shop")
+
+    async def take(ctx, value):
+        return "taken"
+
+    @shop.handler
+    async def relay(ctx: Context, index: int) -> str:
+        return await ctx.call(taker, values[index], idempotency_key="k")
+
+    take.__annotations__ = {"ctx": Context, "value": kind, "return": str}
+    taker = shop.handler(take)
+    return shop, taker, relay
+
+
+LARGE = "x" * 1_100_000
+REPEATS = {
+    "set": (Tagged, Tagged(tags={0, 8}), Tagged(tags={8, 0}), Tagged(tags={80})),
+    "large set": (Tagged, *(Tagged(tags=set(each), padding=LARGE[:70_000]) for each in ([0, 8], [8, 0], [0, 9]))),
+    "large dict": (dict[str, str], {"a": LARGE, "b": "1"}, {"b": "1", "a": LARGE}, {"b": "2", "a": LARGE}),
+    "bare list": (list[int], [0, 8], [0, 8], [8, 0]),
+    "list": (Ranked, Ranked(tags=[0, 8]), Ranked(tags=[0, 8]), Ranked(tags=[8, 0])),
+}
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+@pytest.mark.parametrize("begins", ["client", "handler"])
+@pytest.mark.parametrize("name", REPEATS)
+async def test_only_the_order_of_lists_counts(name: str, begins: str, later: str) -> None:
+    kind, *values = REPEATS[name]
+    shop, take, relay = keyed_relay(kind, values)
+    async with Engine([shop]) as engine:
+        senders = {
+            "client": lambda index: engine.call(take, values[index], idempotency_key="k"),
+            "handler": lambda index: engine.call(relay, index),
+        }
+        await senders[begins](0)
+        await engine.advance(later)
+        for send in senders.values():
+            assert await send(1) == "taken"
+            assert await code_of(send(2)) == 422
+
+
+async def test_the_order_of_a_list_counts_in_a_large_dict() -> None:
+    shop, _, relay = keyed_relay(dict[str, list[str]], [{"a": [LARGE, "1"]}, {"a": ["1", LARGE]}])
+    async with Engine([shop]) as engine:
+        await engine.call(relay, 0)
+        assert await code_of(engine.call(relay, 1)) == 422
 
 
 async def test_a_sender_that_corrects_its_input_gets_the_result() -> None:

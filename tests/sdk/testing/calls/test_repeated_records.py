@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
+import pydantic
 import pytest
 
 from holdfast import IngressError, ObjectContext, VirtualObject
@@ -21,6 +23,20 @@ placed: list[Any] = []
 @orders.handler
 async def place(ctx: ObjectContext, order: Any) -> None:
     await ctx.run(lambda: placed.append(order), name="place")
+
+
+class Tagged(pydantic.BaseModel):
+    numbers: set[int]
+    shown: set[int]
+
+    @pydantic.field_serializer("shown")
+    def show(self, shown: set[int]) -> list[int]:
+        return list(shown)
+
+
+@orders.handler
+async def tag(ctx: ObjectContext, order: Tagged) -> None:
+    await ctx.run(lambda: placed.append(order), name="tag")
 
 
 @pytest.fixture
@@ -76,6 +92,36 @@ async def test_only_repeats_that_were_not_compared_cause_a_warning(engine: Engin
     assert "could not compare" not in caplog.text
     await send(engine, MONDAY, [58])
     assert "could not compare" in caplog.text
+
+
+async def test_only_a_sequence_that_ends_within_uncompared_repeats_causes_a_warning(engine: Engine, caplog) -> None:
+    rows = [f"row-{number}" for number in range(110)]
+    await send(engine, rows[:100])
+    with pytest.raises(IngressError, match="another record"):
+        await send(engine, [*rows[:52], *TUESDAY])
+    with suppress(KeyError):
+        async with engine.ingest("orders.csv") as producer:
+            await producer.send(place[rows[54]], rows[54], offset=54)
+            await engine.advance("1s")
+            assert producer.last_dropped == 54
+            raise KeyError
+    await send(engine, rows, [54, *range(100, 110)])
+    assert "could not compare" not in caplog.text
+    await send(engine, [*rows[:52], *TUESDAY[:3]])
+    assert caplog.text.count("could not compare") == 1
+
+
+async def test_the_order_of_a_set_is_not_content(engine: Engine) -> None:
+    async def send_tags(*members: int) -> None:
+        async with engine.ingest("tags.csv") as producer:
+            await producer.send(tag["all"], Tagged(numbers=set(members), shown=set(members)), offset=0)
+
+    await send_tags(0, 8)
+    await send_tags(8, 0)
+    with pytest.raises(IngressError, match="another record"):
+        await send_tags(0, 16)
+    await engine.settle()
+    assert len(placed) == 1
 
 
 async def test_a_sequence_with_generated_content_resumes_where_the_error_says(engine: Engine) -> None:

@@ -2391,6 +2391,7 @@ class IssuedAt(_message.Message):
     IS_DISCARDED_FIELD_NUMBER: _builtins.int
     READINGS_FIELD_NUMBER: _builtins.int
     EDITION_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
     place: _builtins.str
     """"shop.py:12, in order" """
     stacktrace: _builtins.str
@@ -2425,6 +2426,8 @@ class IssuedAt(_message.Message):
     """of a SignalWorkflow whose future the handler has not kept, so that it learns of no failure"""
     edition: _builtins.bytes
     """of a Run in a script with an embedded node: a hash of its source and its command line"""
+    arguments: _builtins.bytes
+    """of such a Run without an identity: a hash of all the data in its arguments; a codec encodes it"""
     @_builtins.property
     def undo(self) -> Global___Undo:
         """of a Run or a Call that a saga issues to undo its block"""
@@ -2470,10 +2473,11 @@ class IssuedAt(_message.Message):
         is_discarded: _builtins.bool = ...,
         readings: _abc.Iterable[Global___Reading] | None = ...,
         edition: _builtins.bytes = ...,
+        arguments: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_is_inherited", b"_is_inherited", "_read", b"_read", "_read_signals", b"_read_signals", "cancelled_after", b"cancelled_after", "cause", b"cause", "drawn_after", b"drawn_after", "is_inherited", b"is_inherited", "read", b"read", "read_signals", b"read_signals", "undo", b"undo"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_is_inherited", b"_is_inherited", "_read", b"_read", "_read_signals", b"_read_signals", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "cause", b"cause", "drawn_after", b"drawn_after", "draws", b"draws", "edition", b"edition", "given_up", b"given_up", "in_except", b"in_except", "is_commit", b"is_commit", "is_discarded", b"is_discarded", "is_inherited", b"is_inherited", "place", b"place", "read", b"read", "read_signals", b"read_signals", "readings", b"readings", "rules", b"rules", "shares_with", b"shares_with", "stacktrace", b"stacktrace", "step", b"step", "step_task", b"step_task", "texts", b"texts", "undo", b"undo"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after", "_drawn_after", b"_drawn_after", "_is_inherited", b"_is_inherited", "_read", b"_read", "_read_signals", b"_read_signals", "arguments", b"arguments", "at_most_once", b"at_most_once", "cancelled_after", b"cancelled_after", "cause", b"cause", "drawn_after", b"drawn_after", "draws", b"draws", "edition", b"edition", "given_up", b"given_up", "in_except", b"in_except", "is_commit", b"is_commit", "is_discarded", b"is_discarded", "is_inherited", b"is_inherited", "place", b"place", "read", b"read", "read_signals", b"read_signals", "readings", b"readings", "rules", b"rules", "shares_with", b"shares_with", "stacktrace", b"stacktrace", "step", b"step", "step_task", b"step_task", "texts", b"texts", "undo", b"undo"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cancelled_after: _TypeAlias = _typing.Literal["cancelled_after"]  # noqa: Y015
     _WhichOneofArgType__cancelled_after: _TypeAlias = _typing.Literal["_cancelled_after", b"_cancelled_after"]  # noqa: Y015

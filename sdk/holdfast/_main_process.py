@@ -25,10 +25,11 @@ def is_main_process() -> bool:
 
         if __name__ == "__main__":
             if is_main_process():
-                warm_cache.send()
+                create_tables()
             serve([jobs], processes=4)
 
-    In the other processes, a send, a signal or a publish without a key raises UsageError until ``serve`` is called.
+    In the other processes, a send, a signal or a publish without a key raises UsageError until ``serve`` is called. In
+    the main process, a send before ``serve`` needs a running cluster that already knows the handler.
     """
     return _SUPERVISOR_PID is None
 
@@ -46,5 +47,5 @@ def refuse_if_repeated(action: str, name: str, idempotency_key: str | None) -> N
     if _repeats_main_block and idempotency_key is None and str(os.getppid()) == _SUPERVISOR_PID:
         raise UsageError(
             f"this would {action} {name} again: each process of a worker runs the program up to serve(). Put it under "
-            "`if holdfast.is_main_process():`, or give it an idempotency_key"
+            "`if holdfast.is_main_process():`"
         )

@@ -22,11 +22,12 @@ from holdfast._blobs.stores import Store
 from holdfast._client.forks import Origin
 from holdfast._client.loop_thread import LoopThread
 from holdfast._embedded.advice import describe_missing_code, describe_retry, describe_work_left, with_server_hint
+from holdfast._embedded.arguments import hashing_arguments
 from holdfast._embedded.connection import ScriptConnection
 from holdfast._embedded.ctrl_c import CtrlCWatch
 from holdfast._embedded.journal import EditedSteps, ScriptJournal
 from holdfast._embedded.open_calls import OpenCalls
-from holdfast._embedded.script import Flow, Script, current_flow, is_used_by_main
+from holdfast._embedded.script import Flow, Script, current_flow, is_script
 from holdfast._embedded.script_caller import BlockCaller
 from holdfast._embedded.site import require_node
 from holdfast._handler.attempt.environment import AttemptEnvironment
@@ -80,10 +81,11 @@ class Embedded:
     that a failure has paused, are resumed at once. The end of a block waits for running steps, until Ctrl-C or
     ``shutdown_deadline``. No HOLDFAST_ variable applies, except HOLDFAST_BLOBS.
 
-    If the module ``__main__`` has imported `Embedded` or ``holdfast``, the block is a *script*. Its ``call`` without a
-    key continues the equal call whose outcome an earlier block has not received, if that was interrupted within the
-    last hour. It finishes an older one, and then raises IngressError (409). This applies only to calls from the thread
-    or task that has entered the block. They get a random idempotency key, so their results are kept for
+    The block is a *script* if the program's main file is your own code rather than an installed launcher or package, or
+    if ``__main__`` has imported `Embedded` or ``holdfast``, as in a notebook. A script's ``call`` without a key
+    continues the equal call whose outcome an earlier block has not received, if that was interrupted within the last
+    hour. It finishes an older one, and then raises IngressError (409). This applies only to calls from the thread or
+    task that has entered the block. They get a random idempotency key, so their results are kept for
     ``idempotency_retention``. After a change to a script's source or command line, an invocation pauses if a recorded
     step would get the result of other arguments.
 
@@ -133,7 +135,7 @@ class Embedded:
 
         announce_stop_on_sigterm()
         endpoint = _OwnEndpoint(self._services, interceptors=_with_django(self._interceptors), **self._endpoint_options)
-        script_flow = current_flow() if is_used_by_main(Embedded) else None
+        script_flow = current_flow() if is_script(Embedded) else None
         return _Run(endpoint, self._folder, self._settings, self._has_ui, script_flow)
 
     async def __aenter__(self) -> Client:
@@ -150,6 +152,7 @@ class Embedded:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         assert isinstance(self._client, _OwningClient), "the block was entered with `async with`"
+        self._client._run.note_exit(error)  # pyright: ignore[reportPrivateUsage]
         await self._client.close()
 
     def __enter__(self) -> SyncClient:
@@ -169,6 +172,7 @@ class Embedded:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         assert isinstance(self._client, _OwningSyncClient), "the block was entered with `with`"
+        self._client._run.note_exit(error)  # pyright: ignore[reportPrivateUsage]
         self._client.close()
 
 
@@ -231,7 +235,8 @@ class _OwnEndpoint(Endpoint):
     def _environment_of(self, runtime: Runtime) -> AttemptEnvironment:
         runtime.steps.watch = self._ctrl_c = CtrlCWatch(runtime.steps)
         journal = partial(ScriptJournal, set[str](), self.edits)
-        return replace(runtime.environment, is_embedded=True, blobs=self.blobs, journal=journal)
+        wrapper = None if self.edits is None else hashing_arguments
+        return replace(runtime.environment, is_embedded=True, blobs=self.blobs, journal=journal, step_wrapper=wrapper)
 
     def script_in(self, folder: Path, flow: Flow, began_ms: int) -> Script:
         script = Script(flow, self._services, folder, self._codec, began_ms)
@@ -263,6 +268,7 @@ class _Run:
         self._ending = asyncio.Lock()  # After Ctrl-C, another thread calls `stop` while `drain` still unwinds.
         self._folder: Folder | None = None  # Set with `_began_ms`, once the folder is owned.
         self._began_ms = 0
+        self._is_interrupted = False
 
     async def start(self) -> None:
         await self._endpoint._replay_if_asked()  # pyright: ignore[reportPrivateUsage]
@@ -298,6 +304,10 @@ class _Run:
         assert self._folder is not None, "the run has started"
         return ScriptConnection(self._folder.node_address, self._folder.path, self._began_ms, calls)
 
+    def note_exit(self, error: BaseException | None) -> None:
+        """Take what leaves the block. ``sys.exit`` is the script's own decision, like a normal end."""
+        self._is_interrupted = not (error is None or isinstance(error, SystemExit))
+
     async def abandon(self) -> None:
         """Undo a start that has failed, or was interrupted."""
         with self._cleanup:
@@ -319,6 +329,8 @@ class _Run:
             with self._cleanup:
                 async with self._ending:
                     await node.stop()
+                if self.script is not None and not self._is_interrupted:
+                    self.script.calls.give_up_timed_out()
 
 
 class _BlockClient(BlockCaller, Client):
@@ -354,6 +366,7 @@ class _OwningSyncClient(_ScriptClient):
 
     def __init__(self, run: _Run, handlers_loop: LoopThread, options: Mapping[str, Any]) -> None:
         super().__init__(_BlockClient(run, options))
+        self._run = run
         self._closing = ExitStack()
         self._closing.callback(handlers_loop.stop)
         self._closing.callback(lambda: handlers_loop.runs and handlers_loop.run(run.stop()))

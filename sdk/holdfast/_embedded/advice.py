@@ -64,6 +64,21 @@ def _local_time(at_ms: int) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC).astimezone():%Y-%m-%d %H:%M:%S %Z}"
 
 
+def describe_continued(path: str, invocation_id: str, interrupted_at_ms: int) -> str:
+    kill = as_call(admin.Remedy(action=admin.Job.KILL, invocation_id=invocation_id))
+    return (
+        f"{path} continues {invocation_id}, which was interrupted at {_local_time(interrupted_at_ms)}. For a new run "
+        f"instead, call `{kill}` once before your call"
+    )
+
+
+def describe_second_run(path: str, earlier_id: str) -> str:
+    return (
+        f"{path} starts again beside the equal {earlier_id}, which an earlier start has left unfinished, so its steps "
+        "run twice. If both are the same work, give the call or send an idempotency_key"
+    )
+
+
 def describe_old_call(path: str, invocation_id: str, interrupted_at_ms: int, *, has_failed: bool) -> str:
     outcome = "has now failed" if has_failed else f'has now finished; `client.attach("{invocation_id}")` has its result'
     return (

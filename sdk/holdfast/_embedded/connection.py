@@ -60,6 +60,10 @@ class ScriptConnection(IngressConnection):
     async def send(self, request: pb.SendRequest) -> pb.SendResponse:
         return await self._explained(super().send(request))
 
+    async def cancel(self, request: pb.AttachRequest) -> None:
+        await super().cancel(request)
+        self._close_call(request.invocation_id)  # The block may end before the handler has learnt of it.
+
     async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse:
         return await self._checked(await self._explained(super().attach(request)))
 
@@ -125,10 +129,14 @@ class ScriptConnection(IngressConnection):
         if not 0 < invocation.completed_at_ms < self._block_began_ms:
             return ""
         text = describe_stored(invocation, was_open=was_open)
+        self.announce(text)
+        return text
+
+    def announce(self, text: str) -> None:
+        """Log that an outcome comes from an earlier run."""
         if self._warnings_left:
             self._warnings_left -= 1
             logger.warning("%s%s", text, "" if self._warnings_left else ". Further stored outcomes are not logged")
-        return text
 
     async def _look_up(self, invocation_id: str) -> admin.InvocationDetail:
         """Return an invocation's details, or empty ones: their lack must not cost the caller its outcome."""

@@ -40,11 +40,11 @@ class EditedSteps:
         self._fields = notes.read_all()
 
     def last_run(self, name: str, recorded: bytes) -> bytes:
-        """Return the encoded mark and edition with which a step has last run."""
+        """Return the encoded mark, hash of the arguments and edition with which a step has last run."""
         return self._fields.get(name) or recorded
 
-    def note_run(self, name: str, mark: bytes) -> None:
-        self._fields[name] = mark + self.edition_field
+    def note_run(self, name: str, mark: bytes, arguments: bytes) -> None:
+        self._fields[name] = mark + IssuedAt(arguments=arguments).SerializeToString() + self.edition_field
         self._notes.write(name, self._fields[name])
 
 
@@ -74,19 +74,21 @@ class ScriptJournal(Journal):
         position, edition = self.position, b"" if self._edits is None else self._edits.edition_field
         recorded = super().command(code, message, place, depth + 1, mark, draws + edition, value)
         if recorded is not None:
-            self._check_arguments(position, recorded, mark)
+            self._check_arguments(position, recorded, mark, IssuedAt.FromString(draws).arguments)
         return recorded
 
-    def _check_arguments(self, position: int, recorded: bytes, mark: bytes) -> None:
+    def _check_arguments(self, position: int, recorded: bytes, mark: bytes, arguments: bytes) -> None:
         """Raise JournalMismatch if an edit would give a step the result of other arguments. Otherwise warn of that."""
         edits, name = self._edits, f"{self.invocation_id}.{position}.{crc32(recorded)}"  # A reset changes the command.
         last_run = recorded if edits is None else edits.last_run(name, recorded)
-        if not has_other_arguments(last_run, mark):
+        before = IssuedAt.FromString(last_run)
+        has_other_hash = bool(before.arguments and arguments) and before.arguments != arguments
+        if not (has_other_hash or has_other_arguments(last_run, mark)):
             return
-        step, edition = RunCommandMessage.FromString(recorded), IssuedAt.FromString(last_run).edition
+        step, edition = RunCommandMessage.FromString(recorded), before.edition
         if not self.has_result(step.result_completion_id):
             if edits is not None and edition and (edition != edits.edition or last_run is not recorded):
-                edits.note_run(name, mark)
+                edits.note_run(name, mark, arguments)
         elif edits is not None and edition and edition != edits.edition:
             what = describe(MessageType.RUN, recorded)
             difference = (

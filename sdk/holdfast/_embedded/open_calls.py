@@ -3,14 +3,16 @@
 A call is *open* from before it is sent until the script gets its result or its failure. The node alone can't tell that:
 an invocation may end while Ctrl-C stops the block, or before the next start has reached its call.
 
-Each open call has a note. Its name holds the invocation's id and the time when the script last waited for it, and its
-content is a digest of the request.
+A call is *given up* if the script has handled its timeout. The next start continues it only if work is left.
+
+Each open call has a note. Its name holds the invocation's id, the time when the script last waited for it, and whether
+it is given up. Its content is a digest of the request.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
@@ -21,6 +23,7 @@ from holdfast._client.connection import Connection
 from holdfast._client.ingress import NOT_FOUND
 from holdfast._client.management import NO_JOURNAL
 from holdfast._embedded.notes import Notes
+from holdfast._values.order import sorting_dicts
 from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
@@ -31,6 +34,7 @@ RECENT_MS = 3_600_000
 """A call continues one that was interrupted at most this long ago. An older one may be that of yesterday's cron job."""
 RENEW_SECONDS = 60.0
 """How often a waiting script notes the time, which after a ``kill -9`` is that of the interruption."""
+_GIVEN_UP = ".given-up"
 _IGNORED_HEADERS = ("x-holdfast-", "x-restate-", "content-type", "traceparent", "tracestate", "baggage")
 
 
@@ -41,15 +45,24 @@ def digest_of_call(target: pb.Target, headers: Mapping[str, str], body: bytes) -
     return sha256(msgspec.msgpack.encode(parts)).digest()
 
 
+def digest_of_request(request: pb.InvokeRequest, serialize: Callable[[], bytes]) -> bytes:
+    """``serialize`` returns the request's body anew."""
+    with sorting_dicts():
+        return digest_of_call(request.target, request.headers, serialize())
+
+
 @dataclass(slots=True)
 class OpenCall:
     invocation_id: str
     digest: bytes
     waited_at_ms: int
+    is_given_up: bool = False
+    has_timed_out: bool = False  # in this block
+    ended_earlier: bool = False  # before this block; set when a call takes it
 
     @property
     def name(self) -> str:
-        return f"{self.invocation_id}.{self.waited_at_ms}"
+        return f"{self.invocation_id}.{self.waited_at_ms}{_GIVEN_UP if self.is_given_up else ''}"
 
     @property
     def is_recent(self) -> bool:
@@ -64,13 +77,13 @@ class OpenCalls:
         self._block_began_ms = block_began_ms
         self._by_id: dict[str, OpenCall] = {}
         self._earlier: dict[bytes, list[OpenCall]] = {}  # By digest: those of earlier blocks that no call has taken.
-        self._given_up: dict[bytes, list[OpenCall]] = {}  # By digest: those for which this block no longer waits.
+        self._left: dict[bytes, list[OpenCall]] = {}  # By digest: those for which this block no longer waits.
         self._waits = 0
         self._order = asyncio.Lock()
         for name, digest in notes.read_all().items():
-            invocation_id, _, waited_at_ms = name.partition(".")
+            invocation_id, _, waited_at_ms = name.removesuffix(_GIVEN_UP).partition(".")
             if waited_at_ms.isdecimal():  # Finder and backup tools leave files of their own.
-                self._add_earlier(OpenCall(invocation_id, digest, int(waited_at_ms)))
+                self._add_earlier(OpenCall(invocation_id, digest, int(waited_at_ms), name.endswith(_GIVEN_UP)))
 
     def adopt(self, call: OpenCall) -> None:
         """Add a call of an earlier block, unless it is known."""
@@ -83,10 +96,21 @@ class OpenCalls:
         self._by_id[call.invocation_id] = call
         self._earlier.setdefault(call.digest, []).append(call)
 
+    def earlier_ids(self) -> dict[bytes, str]:
+        """Return the id of an open call for each digest."""
+        return {call.digest: call.invocation_id for call in self._by_id.values()}
+
+    def give_up_timed_out(self) -> None:
+        """Note that the script has handled the timeouts of this block."""
+        for call in self._by_id.values():
+            if call.has_timed_out and not call.is_given_up:
+                self._notes.rename(call.name, call.name + _GIVEN_UP)
+                call.is_given_up = True
+
     async def forget_old(self, connection: Connection) -> None:
-        """Close the old calls that no call would continue, so that their notes don't pile up."""
+        """Close the old or given-up calls that no call would continue, so that their notes don't pile up."""
         for call in list(self._by_id.values()):
-            if not call.is_recent and not await self._needs_continuing(call, connection):
+            if (call.is_given_up or not call.is_recent) and not await self._needs_continuing(call, connection):
                 self.close(call.invocation_id)
 
     async def take_earlier(self, digest: bytes, connection: Connection) -> OpenCall | None:
@@ -110,12 +134,13 @@ class OpenCalls:
             if error.code != NOT_FOUND:
                 raise
             return False  # It has never reached the node, or was purged.
-        if detail.invocation.detailed_status == "killed":  # That is how the author asks for a new run.
+        if detail.invocation.detailed_status in ("killed", "cancelled"):  # That is how the author asks for a new run.
             return False
-        return call.is_recent or not 0 < detail.invocation.completed_at_ms < self._block_began_ms
+        call.ended_earlier = 0 < detail.invocation.completed_at_ms < self._block_began_ms
+        return not call.ended_earlier or (call.is_recent and not call.is_given_up)
 
     async def open(self, invocation_id: str, digest: bytes) -> OpenCall:
-        """Note a new call durably. It replaces the equal ones that the script has given up on, as after a timeout."""
+        """Note a new call durably. It replaces the equal ones that it no longer waits for, as after a timeout."""
         call = OpenCall(invocation_id, digest, wall_clock_ms())
         self._notes.write(call.name, digest)
         if self._waits or self._order.locked():  # Concurrent calls share the disk's flushes, and keep their order.
@@ -125,7 +150,7 @@ class OpenCalls:
         else:
             self._notes.sync(call.name)
         self._by_id[invocation_id] = call
-        for replaced in self._given_up.pop(digest, ()):
+        for replaced in self._left.pop(digest, ()):
             self.close(replaced.invocation_id)
         return call
 
@@ -157,10 +182,10 @@ class OpenCalls:
             timer.cancel()
             if call.invocation_id in self._by_id:
                 self._renew(call)
-                self._given_up.setdefault(call.digest, []).append(call)
+                self._left.setdefault(call.digest, []).append(call)
 
     def _renew(self, call: OpenCall) -> None:
         if call.invocation_id in self._by_id:
             renewed = OpenCall(call.invocation_id, call.digest, wall_clock_ms())
             self._notes.rename(call.name, renewed.name)
-            call.waited_at_ms = renewed.waited_at_ms
+            call.waited_at_ms, call.is_given_up = renewed.waited_at_ms, False

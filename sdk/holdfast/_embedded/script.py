@@ -1,4 +1,4 @@
-"""A *script* is an `Embedded` block of the module ``__main__``. It is started again to continue its work, perhaps
+"""A *script* is an `Embedded` block of the user's own program. It is started again to continue its work, perhaps
 after an edit. A web app is not: its equal calls come from different people, and nobody watches its releases.
 """
 
@@ -7,17 +7,19 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Sequence
+import sysconfig
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 from pathlib import Path
 from threading import get_ident
 
 from holdfast._client.connection import Connection
+from holdfast._embedded.advice import describe_second_run
 from holdfast._embedded.connection import ScriptConnection
 from holdfast._embedded.journal import EditedSteps
 from holdfast._embedded.notes import Notes
-from holdfast._embedded.open_calls import OpenCalls
-from holdfast._embedded.unnoted_calls import find_unnoted_calls
+from holdfast._embedded.open_calls import OpenCall, OpenCalls, digest_of_request
+from holdfast._embedded.unnoted_calls import find_unnoted_calls, sample_unnoted_work
 from holdfast._registration import ServiceBase
 from holdfast._sdk_logger import SdkLogger
 from holdfast._serving.worker.version import source_hash
@@ -31,6 +33,7 @@ logger = SdkLogger()
 
 NOTES_DIRECTORY = "script"
 EDITION_BYTES = 6
+_PACKAGE_DIRECTORIES = frozenset(("site-packages", "dist-packages"))
 
 Flow = tuple[int, object]
 """A thread, and its running task if it has one."""
@@ -40,10 +43,24 @@ def current_flow() -> Flow:
     return get_ident(), None if running_loop() is None else asyncio.current_task()
 
 
-def is_used_by_main(embedded: type) -> bool:
-    """Return whether ``__main__`` has imported this class or its package. A web server's launcher has neither."""
-    package = sys.modules["holdfast"]
-    return any(each is embedded or each is package for each in list(vars(sys.modules["__main__"]).values()))
+def is_script(embedded: type) -> bool:
+    """Return whether the main file is the user's own, or ``__main__`` has imported this class or its package.
+
+    The latter covers a notebook, and a script in a place for installed programs. A web server has imported neither."""
+    main, package = vars(sys.modules["__main__"]), sys.modules["holdfast"]
+    if (file := main.get("__file__")) and not _is_installed(Path(file)):
+        return True
+    return any(each is embedded or each is package for each in list(main.values()))
+
+
+def _is_installed(file: Path) -> bool:
+    """Return whether this is a launcher such as ``bin/gunicorn``, or a module that ``python -m`` has found."""
+    return any(
+        (path.parent.name == "bin" and path.suffix != ".py")
+        or not _PACKAGE_DIRECTORIES.isdisjoint(path.parts)
+        or path.is_relative_to(sysconfig.get_path("stdlib"))
+        for path in (file.absolute(), file.resolve())
+    )
 
 
 class Script:
@@ -59,6 +76,7 @@ class Script:
         self._codec = codec or PLAINTEXT
         self._began_ms = began_ms
         self._searched = folder / NOTES_DIRECTORY / "searched"
+        self._unfinished: dict[bytes, str] = {}  # By digest: ids of keyless work of earlier starts, until a warning.
         self._handlers = {(s.name, h.name): h.type for s in services for h in s.handlers.values()}
         self.calls = OpenCalls(Notes(folder / NOTES_DIRECTORY / "calls", codec), began_ms)
         self.steps = EditedSteps(_edition_of(services), Notes(folder / NOTES_DIRECTORY / "steps", codec))
@@ -70,11 +88,32 @@ class Script:
                 self.calls.adopt(call)
             self._searched.touch()
         await self.calls.forget_old(connection)
+        self._unfinished = await sample_unnoted_work(connection, self._codec, self._began_ms) | self.calls.earlier_ids()
+
+    async def take_earlier(self, digest: bytes) -> OpenCall | None:
+        """Like `OpenCalls.take_earlier`. No later request doubles work that the script has continued."""
+        if (call := await self.calls.take_earlier(digest, self.connection)) is not None:
+            self._unfinished.pop(digest, None)
+        return call
+
+    def warn_if_doubled(self, request: pb.InvokeRequest, serialize: Callable[[], bytes]) -> None:
+        """Take a request that starts a new invocation. Warn once if it has no key, and equals interrupted work."""
+        target = request.target
+        if not self._unfinished or request.HasField("idempotency_key") or not self.takes_idempotency_key(target):
+            return
+        if (earlier_id := self._unfinished.get(digest_of_request(request, serialize))) is not None:
+            self._unfinished = {}
+            logger.warning("%s", describe_second_run(f"{target.service}/{target.handler}", earlier_id))
 
     @property
     def is_calling(self) -> bool:
         """Whether the running code is the script's own, rather than a step or a web server's request."""
         return current_flow() == self._flow
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the running coroutine is on the script's own thread, and not on that of a `SyncClient`."""
+        return get_ident() == self._flow[0]
 
     def takes_idempotency_key(self, target: pb.Target) -> bool:
         """A workflow's run takes none, and a handler that is not served here may be one."""

@@ -5,16 +5,16 @@ A new call gets a random idempotency key. So its id is known before it is sent, 
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, Unpack
 from uuid import uuid4
 
 from holdfast._client.connection import Connection
-from holdfast._embedded.advice import describe_old_call
-from holdfast._embedded.open_calls import OpenCall, digest_of_call
+from holdfast._embedded.advice import describe_continued, describe_old_call
+from holdfast._embedded.open_calls import OpenCall, digest_of_request
 from holdfast._embedded.script import Script
-from holdfast._values.order import sorting_dicts
-from holdfast.client import DEFAULT_TIMEOUT, Caller, CallerOptions, check_option_names
+from holdfast.client import DEFAULT_TIMEOUT, Caller, CallerOptions, InvocationHandle, check_option_names
 from holdfast.errors import TerminalError
 from holdfast.ingress_errors import CallTimeout, IngressError, InvocationPaused, Unavailable
 from holdfast.serde import Serde
@@ -61,6 +61,20 @@ class BlockCaller(Caller):
         caller._script = self._script
         return caller
 
+    async def _invoke(
+        self, request: pb.InvokeRequest, output: Serde[R], options: CallerOptions, serialize: Callable[[], bytes]
+    ) -> R:
+        if self._script is not None:
+            self._script.warn_if_doubled(request, serialize)
+        return await super()._invoke(request, output, options, serialize)
+
+    async def _send(
+        self, request: pb.InvokeRequest, output: Serde[R], options: CallerOptions, serialize: Callable[[], bytes]
+    ) -> InvocationHandle[R]:
+        if self._script is not None and options.get("delay") is None:
+            self._script.warn_if_doubled(request, serialize)
+        return await super()._send(request, output, options, serialize)
+
 
 class _ScriptCaller(Caller):
     """The calls of the thread or task that has entered the block."""
@@ -76,16 +90,18 @@ class _ScriptCaller(Caller):
         has_key = request.HasField("idempotency_key") or not self._script.takes_idempotency_key(target)
         if has_key or options.get("delay") is not None:
             return await super()._invoke(request, output, options, serialize)
-        with sorting_dicts():
-            digest = digest_of_call(target, request.headers, serialize())
+        digest = digest_of_request(request, serialize)
         timeout = options.get("timeout", DEFAULT_TIMEOUT)
         await self._script.connection.connect()  # Otherwise a later call could pass those that wait for the connection.
-        call = earlier = await calls.take_earlier(digest, self._connection)
+        call = earlier = await self._script.take_earlier(digest)
         if call is None:
             request.idempotency_key = f"script-{uuid4().hex}"
             key = target.key if target.HasField("key") else None
             raw_id = idempotent_id(target.service, key, target.handler, request.idempotency_key)
             call = await calls.open(encode_invocation_id(raw_id), digest)
+        elif not call.ended_earlier:  # Otherwise the connection announces its stored outcome.
+            path = f"{target.service}/{target.handler}"
+            self._script.connection.announce(describe_continued(path, call.invocation_id, call.waited_at_ms))
         try:
             if not call.is_recent:
                 await self._finish_old(call, target, output, options)
@@ -93,7 +109,11 @@ class _ScriptCaller(Caller):
                 if earlier is None:
                     return await super()._invoke(request, output, options, serialize)
                 return await self.attach_to(call.invocation_id, output, timeout)
-        except (CallTimeout, InvocationPaused, Unavailable):
+        except (CallTimeout, CancelledError) as error:
+            # ``asyncio.wait_for`` cancels a call at its timeout. A `SyncClient` does so at Ctrl-C.
+            call.has_timed_out = isinstance(error, CallTimeout) or self._script.is_async
+            raise
+        except (InvocationPaused, Unavailable):
             raise
         except IngressError:  # The node would refuse the next start in the same way.
             calls.close(call.invocation_id)

@@ -1,4 +1,7 @@
-"""Finds the open calls in a folder that has no notes, because a release up to 0.10.0 has used it last."""
+"""Finds the open calls in a folder that has no notes, because a release up to 0.10.0 has used it last.
+
+Sends and the calls of other threads never have notes. A sample of them is found in the same way.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,8 @@ logger = SdkLogger()
 PAGE_SIZE = 1_000
 PAGES_MAX = 20
 """The start waits for the search, so a large backlog of sent jobs must not be read whole."""
+SAMPLE_SIZE = 20
+"""Each start reads the inputs of this many invocations at most."""
 _UNFINISHED = (admin.PENDING, admin.READY, admin.RUNNING, admin.BACKING_OFF, admin.SUSPENDED, admin.PAUSED)
 
 
@@ -32,13 +37,29 @@ async def find_unnoted_calls(connection: Connection, codec: Codec, block_began_m
         for _ in range(PAGES_MAX):
             page = await connection.administer("ListInvocations", request, safe_to_repeat=True)
             for each in page.invocations:
-                may_be_call = each.invoked_by == "ingress" and not (each.idempotency_key or each.scheduled_for_ms)
                 was_unfinished = not 0 < each.completed_at_ms < block_began_ms
-                if may_be_call and was_unfinished and (digest := await _digest_of(each, connection, codec)):
+                if _is_keyless(each) and was_unfinished and (digest := await _digest_of(each, connection, codec)):
                     yield OpenCall(each.id, digest, each.created_at_ms)
             request.page_token = page.next_page_token
             if not request.page_token:
                 break
+
+
+async def sample_unnoted_work(connection: Connection, codec: Codec, block_began_ms: int) -> dict[bytes, str]:
+    """Return the ids of some unfinished, keyless invocations of earlier blocks, by digest. Raises IngressError."""
+    request = admin.ListInvocationsRequest(
+        statuses=_UNFINISHED, created_before_ms=block_began_ms, page_size=SAMPLE_SIZE
+    )
+    page = await connection.administer("ListInvocations", request, safe_to_repeat=True)
+    return {
+        digest: each.id
+        for each in page.invocations
+        if _is_keyless(each) and (digest := await _digest_of(each, connection, codec))
+    }
+
+
+def _is_keyless(invocation: admin.Invocation) -> bool:
+    return invocation.invoked_by == "ingress" and not (invocation.idempotency_key or invocation.scheduled_for_ms)
 
 
 async def _digest_of(invocation: admin.Invocation, connection: Connection, codec: Codec) -> bytes | None:

@@ -81,8 +81,10 @@ def notes(directory):
 def finish_script(directory, folder="data", may_have_ended=False):
     (directory / "hold").unlink()
     done = subprocess.run([sys.executable, SCRIPT, folder], cwd=directory, capture_output=True, text=True, timeout=120)
-    said = [line for line in done.stderr.splitlines() if not (may_have_ended and "stored result" in line)]
-    assert (done.returncode, done.stdout, said) == (0, "done\n", [])
+    assert (done.returncode, done.stdout) == (0, "done\n"), done.stderr
+    said = done.stderr.splitlines()
+    assert said, "the script says that it has continued"
+    assert all("continues inv_" in line or (may_have_ended and "stored result" in line) for line in said), said
 
 
 def nodes_in(folder):
@@ -132,7 +134,7 @@ def test_a_start_waits_for_the_node_of_a_killed_owner(script, tmp_path):
     finally:
         os.kill(orphan, signal.SIGCONT)
     eventually(lambda: not running.is_alive(), "the script ends")
-    assert running.log.read_text() == "done\n"
+    assert running.log.read_text().splitlines()[1:] == ["done"], "the first line says that it continues"
 
 
 @pytest.mark.parametrize("times", [1, 2])

@@ -36,4 +36,5 @@ def test_the_script_continues_with_the_step_in_which_it_was_killed(tmp_path, mon
     months = [f"counting month {month}" for month in range(1, 13)]
     assert run("-c", KILLED_IN_MARCH) == (-signal.SIGKILL, months[:3])
     assert run("report.py") == (0, [*months[2:], "780"])
-    assert capfd.readouterr().err == ""
+    (said,) = capfd.readouterr().err.splitlines()
+    assert said.startswith("reports/yearly continues inv_")

@@ -4,12 +4,17 @@ import asyncio
 import re
 import sys
 import threading
+import unittest
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from http import HTTPStatus
 from itertools import count
+from pathlib import Path
 
 import pytest
 
 from holdfast import (
+    CallTimeout,
     Context,
     Embedded,
     IngressError,
@@ -22,8 +27,10 @@ from holdfast import (
     WorkflowContext,
 )
 from holdfast._embedded import open_calls
+from holdfast._embedded.arguments import encode_arguments
 from holdfast._embedded.notes import Notes
 from holdfast._embedded.open_calls import RECENT_MS, OpenCalls
+from holdfast._embedded.script import is_script
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.waiting import eventually, until
@@ -33,6 +40,7 @@ began: list[str] = []
 gate = threading.Event()
 months = [1, 2, 3]
 step_options: dict[str, object] = {}
+inputs: dict[str, object] = {}
 clock = count()
 
 
@@ -89,6 +97,13 @@ async def export(ctx: Context) -> int:
     orders = await ctx.step(**step_options)(count_orders, 1, f"/tmp/export-{next(clock)}")
     await ctx.run(pass_gate)
     return orders
+
+
+@jobs.handler(retry=RetryPolicy(max_attempts=1))
+async def load(ctx: Context, name: str) -> None:
+    value = inputs[name]
+    await (ctx.run(lambda: bool(value)) if name == "captured" else ctx.run(bool, value))
+    await ctx.run(pass_gate)
 
 
 @pytest.fixture(autouse=True)
@@ -153,7 +168,7 @@ def test_only_an_equal_call_of_the_script_continues_an_open_one(block, tmp_path)
 
 @pytest.mark.slow
 async def test_an_async_script_continues_its_gathered_calls_but_a_request_does_not(block, monkeypatch):
-    async with block() as client:
+    async def interrupted(client):
         await asyncio.gather(*(client.call(append["q"], number) for number in range(30)))
         assert began == [str(number) for number in range(30)]
         began.clear()
@@ -161,8 +176,12 @@ async def test_an_async_script_continues_its_gathered_calls_but_a_request_does_n
         waiting = asyncio.ensure_future(client.call(hold))
         await until(lambda: "hold" in began)
         waiting.cancel()  # As Ctrl-C does. The invocation then ends while nobody waits for it.
-        await asyncio.wait([waiting])
         gate.set()
+        await waiting
+
+    with pytest.raises(asyncio.CancelledError):
+        async with block() as client:
+            await interrupted(client)
 
     monkeypatch.delattr("__main__.Embedded")  # As under gunicorn.
     async with block() as client:
@@ -268,3 +287,125 @@ def test_a_folder_without_notes_has_its_unfinished_calls_continued(block, monkey
     with block(codec=Scrambled()) as client:
         assert client.call(job, "a", {"y": 1, "x": 2}, headers={"tenant": "t"}) == 2
         assert [client.call(job, "finished"), client.call(job, "keyed")] == [4, 5]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda n: Path(f"{n}.csv"),
+        lambda n: range(n, n + 6),
+        lambda n: [*range(2_500), n, *range(2_500)],
+        lambda n: bytes(5_000) + bytes([n]) + bytes(5_000),
+        lambda n: ("a", (Path(str(n)),)),
+        lambda n: list(HTTPStatus)[n],
+        lambda n: timedelta(days=n),
+        lambda n: {1: {Path(str(n)), "a"}, "client": object()},
+        lambda n: 2**80 + n,
+    ],
+)
+def test_all_plain_data_of_an_argument_is_compared(make):
+    first, again, other = (encode_arguments(bool, (), {"value": make(n)}) for n in (1, 1, 7))
+    assert first == again != other
+
+
+@pytest.mark.slow
+def test_an_edit_stops_a_step_whose_mark_stays_the_same(block, monkeypatch):
+    def edit(n):
+        inputs.update(path=Path(str(n)), captured=range(n), list=[*range(2_500), n, *range(2_500)], same=Path("a"))
+        monkeypatch.setattr(sys, "argv", ["load.py", str(n)])
+
+    edit(1)
+    with block(codec=Scrambled()) as client:
+        for name in inputs:
+            interrupt(client.call, load, name)
+    edit(7)
+    gate.set()
+    with block(codec=Scrambled()) as client:
+        for name in ("path", "captured", "list"):
+            assert "other arguments" in interrupt(client.call, load, name).message
+        client.call(load, "same")
+
+
+def time_out(client):
+    gate.clear()
+    with pytest.raises(CallTimeout) as timeout:
+        client.call(hold, timeout=1)
+    (unfinished,) = (each.id for each in client.invocations() if not has_ended(client, each.id))
+    return timeout.value, unfinished
+
+
+@pytest.mark.slow
+def test_a_call_that_the_script_has_given_up_is_not_taken_for_the_next_run(block):
+    def crash(client):
+        error, invocation_id = time_out(client)
+        gate.set()
+        eventually(lambda: has_ended(client, invocation_id), "the work finishes")
+        return error
+
+    with block() as client:
+        crash(client)
+    with block() as client:
+        assert client.call(hold) == 2
+        client.cancel(time_out(client)[1])
+        gate.set()
+    with pytest.raises(CallTimeout), block() as client:  # noqa: PT012
+        assert client.call(hold) == 4
+        raise crash(client)
+    with block() as client:
+        assert client.call(hold) == 5, "a timeout that has ended the script is an interruption"
+
+
+@pytest.mark.slow
+async def test_wait_for_gives_a_call_up(block):
+    async with block() as client:
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.call(hold), 1)
+        gate.set()
+        (only,) = [each.id async for each in client.invocations()]
+        while (await client.status(only)).status != "succeeded":  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    async with block() as client:
+        assert await client.call(hold) == 2
+
+
+@pytest.mark.slow
+def test_a_script_says_that_it_continues_or_doubles_earlier_work(block, caplog):
+    with block() as client:
+        called, sent = interrupt(client.call, job, "called"), interrupt(client.send(job, "sent").result)
+    with block() as client:
+        caplog.clear()
+        interrupt(client.call, job, "called")
+        (continued,) = (each for each in caplog.messages if "was interrupted at" in each)
+        assert f'client.kill("{called.invocation_id}")' in continued
+        client.send(job, "other")
+        client.send(job, "sent", idempotency_key="k")
+        assert "idempotency_key" not in caplog.text
+        client.send(job, "sent")
+        client.send(job, "sent")
+        (doubled,) = (each for each in caplog.messages if "idempotency_key" in each)
+        assert sent.invocation_id in doubled
+    with block() as client, ThreadPoolExecutor(1) as requests:
+        caplog.clear()
+        assert requests.submit(interrupt, client.call, job, "called").result().invocation_id != called.invocation_id
+        assert "idempotency_key" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("file", "expected"),
+    [
+        ("run.py", True),
+        ("/srv/shop/bin/run.py", True),
+        ("/srv/shop/manage.py", True),
+        ("/srv/venv/bin/gunicorn", False),
+        ("/usr/bin/celery", False),
+        ("/srv/venv/lib/python3.15/site-packages/uvicorn/__main__.py", False),
+        ("/usr/lib/python3/dist-packages/pytest/__main__.py", False),
+        (unittest.__file__, False),
+        (None, False),
+    ],
+)
+def test_a_script_is_recognized_by_its_main_file(monkeypatch, file, expected):
+    monkeypatch.setattr("__main__.__file__", file, raising=False)
+    assert is_script(Embedded)
+    monkeypatch.delattr("__main__.Embedded")
+    assert is_script(Embedded) == expected

@@ -20,6 +20,7 @@ from holdfast._handler.diagnostics.telemetry import Telemetry
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.runners.clock import NodeClock, monotonic_ms
 from holdfast._handler.runners.time_slices import TimeSlices
+from holdfast._handler.steps.model.issuer import StepWrapper
 from holdfast._handler.steps.model.step import Step
 from holdfast._handler.steps.process.executor import StepExecutor
 from holdfast.codec import PLAINTEXT, Codec
@@ -37,6 +38,8 @@ class AttemptEnvironment:
     codec: Codec | None = None
     telemetry: Telemetry | None = None
     journal: Callable[[str, int, str], Journal] = Journal
+    step_wrapper: Callable[[Invocation], StepWrapper] | None = None
+    """Returns a wrapper for all steps of an attempt."""
     monotonic_ms: Callable[[], int] = monotonic_ms
     suspends_eagerly: bool = False
     """Suspend on request even if a step's result is about to arrive. Tests use this to replay at every await."""

@@ -324,12 +324,15 @@ def _convert_start(message: Any, codec: Codec, convert: Convert) -> None:
 def _convert_step_mark(body: bytes, codec: Codec, convert: Convert) -> bytes:
     """Even a checksum would give away an argument that has few possible values, such as an amount."""
     extra = pb.IssuedAt.FromString(body)
-    if not extra.step:
+    if not (extra.step or extra.arguments):
         return body
     command = pb.RunCommandMessage.FromString(body)
     command.DiscardUnknownFields()
     extra.DiscardUnknownFields()
-    extra.step = convert(codec, extra.step)
+    if extra.step:
+        extra.step = convert(codec, extra.step)
+    if extra.arguments:
+        extra.arguments = convert(codec, extra.arguments)
     if extra.texts:
         extra.texts = convert(codec, extra.texts)
     return command.SerializeToString() + extra.SerializeToString()

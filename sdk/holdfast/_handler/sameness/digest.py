@@ -22,7 +22,7 @@ from holdfast._handler.sameness.walk import members_of, shape_of
 from holdfast._values.changes import field_names
 from holdfast._values.placeholder import Placeholder
 
-_SHOWN_AS_TEXT = (
+SHOWN_AS_TEXT = (
     UUID, Decimal, Fraction, complex, range, date, time, timedelta, PurePath,
     IPv4Address, IPv6Address, IPv4Network, IPv6Network,
 )  # fmt: skip
@@ -54,7 +54,7 @@ class Reducer:
         if isinstance(value, datetime) and value.tzinfo is not None:
             is_reading = value.microsecond % 1000 == 0 and round(value.timestamp() * 1000) in self._clock_readings_ms
             return "time", None if is_reading else str(value.astimezone(UTC))
-        if isinstance(value, (str, float, *_SHOWN_AS_TEXT)):
+        if isinstance(value, (str, float, *SHOWN_AS_TEXT)):
             return "text", str(value)
         if isinstance(value, bytes | bytearray | memoryview):
             return bytes(cast("bytes", value))

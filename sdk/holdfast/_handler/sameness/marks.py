@@ -104,6 +104,11 @@ def references_in(content: bytes, references: Container[bytes]) -> list[bytes]:
     return [each for each in found if each in references]
 
 
+def without_references(content: bytes, references: Container[bytes]) -> bytes:
+    """Remove ``references`` and the ids of awakeables from an encoded value."""
+    return _REFERENCE.sub(partial(_unless_generated, references, None), content)
+
+
 def _unless_generated(references: Container[bytes], passed: list[bytes] | None, found: re.Match[bytes]) -> bytes:
     text = found[0]
     if (digits := text.replace(b"-", b"")) in references:

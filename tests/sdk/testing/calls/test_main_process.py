@@ -71,8 +71,9 @@ SENDS = {
 async def test_a_send_needs_a_key_until_the_process_serves(kind):
     async with Engine([jobs, counter, launch]) as engine:
         await engine.send(run["a"])  # A workflow's key makes it run once.
-        with pytest.raises(UsageError, match="is_main_process"):
+        with pytest.raises(UsageError, match="is_main_process") as refused:
             await SENDS[kind](engine)
+        assert "idempotency_key" not in str(refused.value), "a fixed key would drop the job of each later start"
         await SENDS[kind](engine, idempotency_key="start")
         _main_process.end_main_block()
         await SENDS[kind](engine)

@@ -88,6 +88,8 @@ class Ready(Loaded):
                 checks=attempt.checks,
             )
         steps = StepIssuer(invocation, opening, journal, runner, clock, environment.is_embedded)
+        if environment.step_wrapper is not None:
+            steps.wrap(environment.step_wrapper(invocation))
         if journal.commands_left:
             steps.was_reset = bool(opening.resets)
             steps.retried = (start.retry_count_since_last_stored_entry, start.duration_since_last_stored_entry)

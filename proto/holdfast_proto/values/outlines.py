@@ -65,9 +65,8 @@ def repeats(first: bytes, body: bytes, declaration: Declaration, *, has_sets: bo
 
 def messages_agree(first: bytes, first_declaration: str, second: bytes, second_declaration: str) -> bool:
     """Like `repeats`, for two messages such as events."""
-    has_sets = any(each.sets for text in (first_declaration, second_declaration) for each in classes_of_message(text))
-    outline = outline_of(first, _as_input(first_declaration), has_sets=has_sets)
-    return repeats(outline, second, _as_input(second_declaration), has_sets=has_sets)
+    outline = outline_of(first, _as_input(first_declaration))
+    return repeats(outline, second, _as_input(second_declaration))
 
 
 def _as_input(text: str) -> Declaration:
@@ -99,14 +98,25 @@ class _Walk:
         elif isinstance(value, dict):
             self.found[name].append((path, {}))
             if defaults is None:
-                defaults = next((fields for fields in self._classes if value.keys() <= fields.keys()), None)
+                defaults = self._defaults_of(value)
             for key in sorted(value):
                 if defaults is None:
                     self.visit(value[key], name, (*path, key))
-                elif not is_default(value[key], defaults.get(key, "")):
+                elif not self._is_default(value[key], defaults.get(key, ""), len(path)):
                     self.visit(value[key], key, (*path, key))
         else:
             self.found[name].append((path, value))
+
+    def _defaults_of(self, record: Mapping[str, Any]) -> Mapping[str, str] | None:
+        return next((fields for fields in self._classes if record.keys() <= fields.keys()), None)
+
+    def _is_default(self, member: Any, default: str, depth: int) -> bool:
+        """A default factory is not declared. It is taken to be the class of a record that has only defaults."""
+        if is_default(member, default):
+            return True
+        if default or not isinstance(member, dict) or depth > DEPTH_MAX or not (own := self._defaults_of(member)):
+            return False
+        return all(self._is_default(each, own[key], depth + 1) for key, each in member.items())
 
 
 def _with_sorted_arrays(value: Any, depth: int) -> Any:

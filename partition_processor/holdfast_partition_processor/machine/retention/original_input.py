@@ -11,8 +11,9 @@ Two bodies are also the same if only a release of their sender has made them dif
 the row's digest is followed by the body's *gist*: its outline (see `outlines`) or, if a codec has encoded it, a mark
 and a digest of its sender's types. An encoded body can be compared only with another that has those types.
 
-Equal sets may be written in different orders, so the order of arrays does not count if the input's types have sets. A
-body whose order may vary, and that is too large to be put in order, has its tally as its gist.
+Equal sets may be written in different orders, and only clients send the digest of their sorted ones. So the order of
+arrays does not count if a handler's input has sets. A body whose order may vary, and that is too large to be put in
+order, has its tally as its gist.
 """
 
 from __future__ import annotations
@@ -75,10 +76,10 @@ def differs_by_value(storage: t.TableReader, row: Invocation, call: Invoke) -> b
 
 
 def _may_have_sets(input: bytes, sender: InvokedBy) -> bool:
-    """A handler on 0.10.0 does not declare its sets."""
+    """Return whether a handler's input may have unsorted sets. One on 0.10.0 does not declare them."""
     declaration = _declaration(input)
-    is_unknown = sender is InvokedBy.SERVICE and bool(declaration.shape) and not declaration.has_details
-    return bool(declaration.sets) or is_unknown
+    is_unknown = bool(declaration.shape) and not declaration.has_details
+    return sender is InvokedBy.SERVICE and (bool(declaration.sets) or is_unknown)
 
 
 def _gist(input: bytes, has_sets: bool) -> bytes:

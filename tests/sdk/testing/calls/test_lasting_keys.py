@@ -279,6 +279,20 @@ def keyed_relay(kind: Any, values: list[Any]) -> tuple[Service, Any, Any]:
     return shop, taker, relay
 
 
+class Transfer(pydantic.BaseModel):
+    accounts: tuple[str, str]
+    tags: set[int] = set()
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+async def test_a_set_does_not_hide_the_order_of_a_clients_tuple(later: str) -> None:
+    shop, take, _ = keyed_relay(Transfer, [])
+    async with Engine([shop]) as engine:
+        await engine.call(take, Transfer(accounts=("ada", "bob")), idempotency_key="k")
+        await engine.advance(later)
+        assert await code_of(engine.call(take, Transfer(accounts=("bob", "ada")), idempotency_key="k")) == 422
+
+
 LARGE = "x" * 1_100_000
 REPEATS = {
     "set": (Tagged, Tagged(tags={0, 8}), Tagged(tags={8, 0}), Tagged(tags={80})),
@@ -302,6 +316,8 @@ async def test_only_the_order_of_lists_counts(name: str, begins: str, later: str
         }
         await senders[begins](0)
         await engine.advance(later)
+        if kind is Tagged and (begins, later) == ("client", "3d"):
+            del senders["handler"]  # Only the digest of the client's order is left, and a handler sends none.
         for send in senders.values():
             assert await send(1) == "taken"
             assert await code_of(send(2)) == 422
@@ -344,6 +360,18 @@ async def test_a_codecs_random_bytes_cause_no_422(later: str) -> None:
         assert bank.paid == [500]
 
 
+Wrapping = make_dataclass("Wrapping", [("paper", str, field(default="plain"))])
+
+
+async def test_a_new_record_that_is_set_is_other_input() -> None:
+    services, pay, _, line = release()
+    async with Engine(services) as engine:
+        await engine.call(pay, [line(5)], idempotency_key="k")
+        services, pay, _, line = release(("wrapping", Wrapping, field(default_factory=Wrapping)))
+        await engine.deploy(services)
+        assert await code_of(engine.call(pay, [line(5, Wrapping("gold"))], idempotency_key="k")) == 422
+
+
 def release(*more: tuple[Any, ...], has_note: bool = False) -> tuple[list[Service], Any, Any, Any]:
     """Return a program whose class has ``more`` fields: its services, its two handlers and the class."""
     Line = make_dataclass("Line", [("cents", int), *more])
@@ -373,10 +401,11 @@ def release(*more: tuple[Any, ...], has_note: bool = False) -> tuple[list[Servic
     [
         ([], [("currency", str, field(default="EUR"))], False),
         ([], [("tags", list[str], field(default_factory=list))], False),
+        ([], [("wrapping", Wrapping, field(default_factory=Wrapping))], False),
         ([("rebate", int, field(default=0))], [], False),
         ([], [], True),
     ],
-    ids=["new field", "new list", "lost field", "new parameter"],
+    ids=["new field", "new list", "new record", "lost field", "new parameter"],
 )
 async def test_a_release_causes_no_422(before: list[Any], after: list[Any], has_note: bool, later: str) -> None:
     services, pay, relay, line = release(*before)

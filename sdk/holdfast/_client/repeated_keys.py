@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from holdfast._client.connection import CodedConnection, Connection
 from holdfast._values.mode import Mode, in_mode
-from holdfast_proto.values.bodies import digest_of
+from holdfast_proto.values.bodies import digest_of, sorted_json
 from holdfast_proto.values.notes import NOTE_ENDINGS
 
 
@@ -28,4 +28,6 @@ def sorted_digest(connection: Connection, body: bytes, serialize: Callable[[], b
     sorted_body = with_sorted_dicts(body, serialize)
     if sorted_body == body:
         return b""
-    return digest_of(connection.encoded(sorted_body) if isinstance(connection, CodedConnection) else sorted_body)
+    if isinstance(connection, CodedConnection):
+        return digest_of(connection.encoded(sorted_body))
+    return digest_of(sorted_json(sorted_body))  # A node's digest has the fields of pydantic models sorted too.

@@ -57,6 +57,8 @@ def differs_by_value(storage: t.TableReader, row: Invocation, call: Invoke) -> b
         return False
     body, has_sets = _body(call.input), _may_have_sets(call.input, call.by)
     first = b"" if row.input_digest else _stored_input(storage, row) or b""
+    if first and _sorted_digest(call) == digest_of(sorted_json(_body(first))):  # as `keep_digest` will store it
+        return False
     has_sets = has_sets or (bool(first) and _may_have_sets(first, row.by))
     gist = row.input_digest[DIGEST_BYTES:] if row.input_digest else _gist(first, has_sets)
     if not gist:

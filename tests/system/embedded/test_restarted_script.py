@@ -110,6 +110,7 @@ async def load(ctx: Context, name: str) -> None:
 def script(monkeypatch):
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
     monkeypatch.setattr("__main__.Embedded", Embedded, raising=False)
+    monkeypatch.setattr("__main__.__file__", pytest.__file__, raising=False)  # A worker of xdist has no main file.
     began.clear()
     gate.clear()
     step_options.clear()

@@ -27,6 +27,8 @@ ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
 VERSION_COLUMNS = ("created_using_restate_version", "last_attempt_server")
 """Columns that hold the number of the release."""
+NEW_COLUMNS = ("dropped_start_at",)
+"""Columns that the previous release lacks. They must be empty."""
 RACING_WARNING = "ends without the result of its call"
 """Whether it is logged depends on whether the call ends before its caller."""
 PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")
@@ -148,7 +150,8 @@ def _pop_call_results(journal: list[Row]) -> int:
 
 
 def _stable(row: Row) -> Row:
-    return {name: _scrubbed(name, value) for name, value in row.items() if name not in ENCODED_COLUMNS}
+    shown = {name: value for name, value in row.items() if value is not None or name not in NEW_COLUMNS}
+    return {name: _scrubbed(name, value) for name, value in shown.items() if name not in ENCODED_COLUMNS}
 
 
 def _scrubbed(name: str, value: Any) -> Any:

@@ -16,6 +16,8 @@ from tests.system.oracle.recording import Recording, Row, record
 
 PROGRAMS = 40
 """Number of programs for each seed."""
+SETTINGS = {f"HOLDFAST_SERVICES_{name}_RETENTION": "1d" for name in ("IDEMPOTENCY", "WORKFLOW_COMPLETION")}
+"""Those whose defaults differ between the releases."""
 RANDOM_TEXTS = {
     "ID": re.compile(r"\b(inv|sign|dp)_1[\w-]+"),
     "UUID": re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"),
@@ -46,8 +48,8 @@ DIFFERENCES_SHOWN_MAX = 5
 
 
 def compare_releases(directory: Path, seeds: range) -> list[str]:
-    before = record(directory / "before", environment_of(PREVIOUS, directory), seeds, PROGRAMS)
-    return differences(before, record(directory / "after", {}, seeds, PROGRAMS))
+    before = record(directory / "before", {**environment_of(PREVIOUS, directory), **SETTINGS}, seeds, PROGRAMS)
+    return differences(before, record(directory / "after", SETTINGS, seeds, PROGRAMS))
 
 
 def differences(before: Recording, after: Recording) -> list[str]:

@@ -5815,6 +5815,8 @@ class Trouble(_message.Message):
         """DROPPED_START: the key is that of work that had succeeded over a day earlier."""
         LATE_EVENT: Trouble._Circumstance.ValueType  # 46
         """DROPPED_START: the service is an event's name, whose idempotency key was over a day old."""
+        OTHER_INPUT: Trouble._Circumstance.ValueType  # 47
+        """DROPPED_START: its idempotency key names work with other input; invocation_id is the dropped send."""
         BY_OPERATOR: Trouble._Circumstance.ValueType  # 3
         """PAUSED: a person has paused them."""
         AT_QUOTA: Trouble._Circumstance.ValueType  # 4
@@ -5859,6 +5861,8 @@ class Trouble(_message.Message):
     """DROPPED_START: the key is that of work that had succeeded over a day earlier."""
     LATE_EVENT: Trouble.Circumstance.ValueType  # 46
     """DROPPED_START: the service is an event's name, whose idempotency key was over a day old."""
+    OTHER_INPUT: Trouble.Circumstance.ValueType  # 47
+    """DROPPED_START: its idempotency key names work with other input; invocation_id is the dropped send."""
     BY_OPERATOR: Trouble.Circumstance.ValueType  # 3
     """PAUSED: a person has paused them."""
     AT_QUOTA: Trouble.Circumstance.ValueType  # 4

@@ -48,6 +48,8 @@ async def relay(ctx: Context, how: str) -> None:
                 ctx.send(place["k"], "tea")
             case "send with a key":
                 ctx.options(idempotency_key="k").send(bill, "tea")
+            case "send with other input":
+                ctx.options(idempotency_key="k").send(bill, "coffee")
             case "update":
                 ctx.send(amend["k"].or_start(place, "tea"), "milk")
             case "awaited update":
@@ -156,5 +158,20 @@ def test_each_key_counts_until_it_is_run_again_or_purged(tmp_path: Path, monkeyp
             assert trouble.invocations == count
             await rig._submit(Purge, trouble.invocation_id)
         assert await troubles(rig) == []
+
+    play(scenario, 1, tmp_path)
+
+
+def test_a_send_with_other_input_is_reported_beside_failed_work_until_its_purge(tmp_path: Path) -> None:
+    async def scenario(rig: WatchedRig) -> None:
+        await fail(rig)
+        await rig.client.call(relay, "send with other input")
+        await rig.client.call(relay, "send with a key")
+        await rig.restart_node(1)
+        found = {each.circumstance: each for each in await troubles(rig)}
+        assert found.keys() == {pb.Trouble.OTHER_INPUT, pb.Trouble.ORDINARY}
+        [advised] = re.findall(r"invocations purge (\w+)", found[pb.Trouble.OTHER_INPUT].remedy)
+        await rig._submit(Purge, advised)
+        assert [each.circumstance for each in await troubles(rig)] == [pb.Trouble.ORDINARY]
 
     play(scenario, 1, tmp_path)

@@ -31,6 +31,7 @@ from holdfast_partition_processor.leader.tracking.schedule_watch import Conditio
 from holdfast_partition_processor.leader.tracking.stalled import StallCause, StalledInvocations
 from holdfast_partition_processor.model.command import Deployment, HandlerType
 from holdfast_partition_processor.model.invocation import Invocation
+from holdfast_partition_processor.model.operations.failed_work import MessageKind
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.features.workers import version_at
 from holdfast_proto.names.identifiers import encode_invocation_id
@@ -341,7 +342,7 @@ def _circumstance_of(unreachable: EndpointHealth) -> pb.Trouble.Circumstance.Val
 
 def _why_dropped(holder: Invocation) -> pb.Trouble.Circumstance.ValueType:
     if holder.unconsumed is not None:
-        return pb.Trouble.LATE_EVENT
+        return pb.Trouble.LATE_EVENT if holder.unconsumed.kind is MessageKind.EVENT else pb.Trouble.OTHER_INPUT
     if holder.failure is None:
         return pb.Trouble.LATE_REPEAT
     return pb.Trouble.OF_WORKFLOW if holder.target.type is HandlerType.WORKFLOW_RUN else pb.Trouble.ORDINARY

@@ -22,6 +22,7 @@ class Group(NamedTuple):
     service: str
     handler: str
     has_failed: bool
+    is_message: bool  # The row stands for the dropped start itself; see `machine.retention.unconsumed`.
 
 
 class DroppedStarts:
@@ -34,7 +35,8 @@ class DroppedStarts:
 
     def add(self, row: Invocation) -> None:
         self._forget(row.id)  # An earlier run with this id may be in another group.
-        group = self._unchecked[row.id] = Group(row.target.service, row.target.handler, row.failure is not None)
+        group = Group(row.target.service, row.target.handler, row.failure is not None, row.unconsumed is not None)
+        self._unchecked[row.id] = group
         self._groups.setdefault(group, {})[row.id] = None
 
     def read(self) -> Iterator[tuple[Invocation, int]]:

@@ -40,6 +40,7 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.action import InvocationCompleted, Outcome
 from holdfast_partition_processor.model.cluster.release import (
     CLEANUP_FORMAT,
+    DROPPED_STARTS_FORMAT,
     KEPT_FAILURES_FORMAT,
     RESET_FORMAT,
     SCHEDULED_WORKFLOWS_FORMAT,
@@ -167,7 +168,8 @@ def _record_if_unconsumed(context: ApplyContext, update: InvocationUpdate, comma
     gets_error = gets_error or (command.sink is not None and used_keys.is_checked(context, command))
     if not (gets_error or _has_unique_id(update)) and original_input.plainly_differs(context, row, command):
         why = f"{holder} has used its key, with other input; give different work different keys"
-        unconsumed.record_call(context, row, command, _as_message(command), why)
+        is_reported = command.idempotency_key is not None and context.format >= DROPPED_STARTS_FORMAT
+        unconsumed.record_call(context, row, command, _as_message(command), why, is_reported=is_reported)
 
 
 def _as_message(command: c.Invoke) -> Unconsumed:

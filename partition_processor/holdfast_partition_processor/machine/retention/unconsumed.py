@@ -57,12 +57,14 @@ def record_call(
     message: Unconsumed,
     why: str,
     holder_identity: bytes = b"",
+    *,
+    is_reported: bool = False,
 ) -> None:
     """Record a call or an event that has started nothing, because ``holder`` has its key."""
     sent = replace(holder, by=call.by, by_id=call.by_id, caller=call.caller)
     sent = sent.with_extras(started_for=call.started_for)
     identity = (holder_identity or run_identity(holder)) + _value_of(call.input)
-    record(context, sent, message, identity=identity, input=call.input, why=why)
+    record(context, sent, message, identity=identity, input=call.input, why=why, is_reported=is_reported)
 
 
 def record_late_event(context: ApplyContext, event: c.PublishEvent, record_id: bytes) -> None:

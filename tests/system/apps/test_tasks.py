@@ -135,6 +135,7 @@ def test_a_script_sends_to_its_own_node_with_its_codec(tmp_path, monkeypatch):
 
 
 def test_a_worker_sends_with_its_own_settings_unless_the_service_has_a_client(tmp_path, monkeypatch, request):
+    monkeypatch.setattr(FROM_ENVIRONMENT, "create", SyncClient)  # Django's tests leave their project's codec there.
     request.addfinalizer(FROM_ENVIRONMENT.close)
     tokens = str(tmp_path / "tokens.toml")
     monkeypatch.setenv("HOLDFAST_ADDRESS", f"unix:{tmp_path}/absent")

@@ -36,7 +36,8 @@ def _sorted_if_any_set(value: object, plain: Any) -> Any:
     kind: Any = type(value)
     if (layout := _layout_of(kind)) is None or not layout.own_serialisers:
         return plain
-    fields = {name: getattr(value, layout.attributes.get(name, name), None) for name in plain}
+    names: list[str] = list(plain)
+    fields: dict[str, object] = {name: getattr(value, layout.attributes.get(name, name), None) for name in names}
     return {
         name: _sorted_if_any_set(fields[name], made) if made.__class__ is list else made for name, made in plain.items()
     }

@@ -74,7 +74,6 @@ def check_replicas_of_one_release(cluster: Cluster) -> None:
 
 @pytest.mark.slow(50)
 @pytest.mark.timeout(8 * SECONDS_MAX)
-@pytest.mark.long
 def test_open_work_failures_and_a_backup_of_the_previous_release_are_continued(tmp_path: Path) -> None:
     previous, ledger = environment_of(PREVIOUS, tmp_path), tmp_path / "ledger"
     ledger.mkdir()

@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any
 
+from holdfast_cluster.admin.sql.columns import NEW_COLUMNS
 from holdfast_proto.journal.framing import SIGNAL_FIRST_AWAKEABLE
 from holdfast_proto.journal.journal_commands import CANCELLED_CALLS_WAIT
 from tests.system.harness.releases import PREVIOUS, environment_of
@@ -29,8 +30,6 @@ ENCODED_COLUMNS = ("raw", "raw_length", "value", "completion_success_value")
 """Hexadecimal columns, which hide random texts, and their size. Other columns hold the same values decoded."""
 VERSION_COLUMNS = ("created_using_restate_version", "last_attempt_server")
 """Columns that hold the number of the release."""
-NEW_COLUMNS = ("dropped_start_at",)
-"""Columns that the previous release lacks. They must be empty."""
 RACING_WARNING = "ends without the result of its call"
 """Whether it is logged depends on whether the call ends before its caller."""
 PAYLOAD_FIELDS = ("payload", "parameter", "value", "Success")

@@ -41,7 +41,6 @@ def test_missing(): ...
 @pytest.mark.needs("openssl")
 def test_long(): ...
 """
-SAMPLED = "@pytest.mark.sampled(3)"
 
 
 def outcomes(project: Path, *options: str) -> dict[str, str]:

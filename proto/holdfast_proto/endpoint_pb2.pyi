@@ -2147,21 +2147,29 @@ class JournalChecked(_message.Message):
         DOUBT_FIELD_NUMBER: _builtins.int
         NEXT_COMMAND_FIELD_NUMBER: _builtins.int
         HAS_CODEC_FIELD_NUMBER: _builtins.int
+        ENCODED_FIELD_NUMBER: _builtins.int
+        IS_RECORDED_FIELD_NUMBER: _builtins.int
         doubt: _builtins.str
         """why the value may be wrong although it fits, for operators"""
         next_command: _builtins.str
         """the first command of the handler that is not recorded, if it has issued one"""
         has_codec: _builtins.bool
+        encoded: _builtins.bytes
+        """the value as the app's codec has encoded it, which the node stores in its place"""
+        is_recorded: _builtins.bool
+        """the journal has this value for the step already, which a codec hides from the node"""
         def __init__(
             self,
             *,
             doubt: _builtins.str = ...,
             next_command: _builtins.str = ...,
             has_codec: _builtins.bool = ...,
+            encoded: _builtins.bytes = ...,
+            is_recorded: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "has_codec", b"has_codec", "next_command", b"next_command"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["doubt", b"doubt", "encoded", b"encoded", "has_codec", b"has_codec", "is_recorded", b"is_recorded", "next_command", b"next_command"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

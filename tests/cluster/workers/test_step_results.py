@@ -5,7 +5,6 @@ import json
 import shlex
 import urllib.error
 import urllib.request
-import zlib
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -380,15 +379,32 @@ async def test_without_a_worker_it_needs_force(shop):
         assert (await shop.result(), shop.ledger) == ("ch_81", {"charge": 1, "ship": 1})
 
 
-async def test_a_value_bypasses_the_codec_with_a_warning(shop):
-    class Compressed:
-        encode, decode = staticmethod(zlib.compress), staticmethod(zlib.decompress)
+class Salted:
+    """Like a cipher, it never encodes a value in the same way twice."""
 
-    with_saga(shop)
-    async with shop.running(codec=Compressed()):
-        assert any("codec" in each for each in (await shop.given("charge", PAID))["warnings"])
-        await shop.reach("completed")
-        assert shop.ledger == {"charge": 1, "ship": 1}
+    def encode(self, data):
+        return uuid4().bytes + data[::-1]
+
+    def decode(self, data):
+        return data[16:][::-1]
+
+
+async def test_the_worker_encodes_the_value_with_its_codec_and_recognises_it_again(shop):
+    @shop.service.handler
+    async def order(ctx: Context) -> list[str]:
+        return [(await ctx.run(shop.charge, name="charge")).id for _ in range(2)]
+
+    async with shop.running(codec=Salted()):
+        assert not any("codec" in each for each in (await shop.given("charge", PAID))["warnings"])
+        await soon(lambda: shop.ledger["charge"] == 2 and shop.row()["status"] == "paused", "the next step has failed")
+        journal = shop.node.json("sql", f"SELECT * FROM sys_journal WHERE id = '{shop.id}'")["rows"]
+        stored = b"".join(bytes.fromhex(each["raw"]) for each in journal)
+        assert (b"ch_81" in stored, b"18_hc" in stored) == (False, True)
+        assert (await shop.given("1", PAID))["was_recorded"]
+        assert "another result" in await shop.refused("1", PAID.replace("81", "82"), "--force")
+        await shop.given("3", PAID.replace("81", "82"))
+        assert await shop.sent.result() == ["ch_81", "ch_82"]
+        assert (await shop.given("1", PAID))["was_recorded"]
 
 
 async def test_a_step_that_returns_bytes_needs_force_since_it_gets_the_json_text(shop):

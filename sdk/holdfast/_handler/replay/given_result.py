@@ -31,6 +31,8 @@ class GivenResult:
         self.doubt = ""
         """Why a value of the right type may still be a mistake."""
         self.next_command = ""
+        self.encoded = b""
+        """What the app's codec makes of the value; empty without a codec."""
         self._known_errors: list[BaseException] = []  # Those that the handler was handling in recorded commands.
         self._was_failing = False  # Whether it was handling an error when it issued the step.
         self._is_undoing = False  # Whether the last recorded command is a saga's undo.

@@ -28,7 +28,7 @@ from holdfast._handler.journal.rules import CANCELLED_SAGA_RULES
 from holdfast._handler.journal.waiter import Waiter
 from holdfast._handler.replay.given_result import GivenResult
 from holdfast._handler.replay.replay import End, Replay, TracedJournal
-from holdfast.codec import MARK, CodecFailed
+from holdfast.codec import MARK, CodecFailed, decode, encode
 from holdfast.errors import InvalidValue, JournalMismatch
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
@@ -53,6 +53,7 @@ class JournalCheck:
         answer: Callable[[ep.JournalChecked], None],
     ) -> None:
         self._request = request
+        self._codec = environment.codec
         self._has_codec = environment.codec is not None
         self._answer: Callable[[ep.JournalChecked], None] | None = answer
         self._given = GivenResult(request.given_step) if request.given_step else None
@@ -69,6 +70,8 @@ class JournalCheck:
         try:
             if not self._has_codec and MARK in body:
                 raise CodecFailed("its journal was encoded by a codec, and this version has none")
+            if code == MessageType.RUN_COMPLETION and self._is_repeated_result(body):
+                return
             replay.attempt.receive(code, body)
         except (CodecFailed, ProtocolError) as error:
             replay.finish("differs", str(error))
@@ -76,6 +79,20 @@ class JournalCheck:
         if type(replay.attempt.phase) is not Loading:
             self._last_signal = pb.Notification.FromString(body).signal_name if code == MessageType.SIGNAL else ""
             replay.run()
+
+    def _is_repeated_result(self, body: bytes) -> bool:
+        """Encode the given step's result. If it is that step's second, answer whether both are equal instead."""
+        given, codec = self._given, self._codec
+        if given is None or codec is None or (result := pb.Notification.FromString(body)).completion_id != given.step:
+            return False
+        if not given.encoded:
+            given.encoded = encode(codec, decode(codec, result.value.content))
+            return False
+        if (answer := self._answer) is not None:
+            found = ep.JournalChecked.GivenResult(is_recorded=decode(codec, given.encoded) == result.value.content)
+            self.abort()
+            answer(ep.JournalChecked(given_result=found))
+        return True
 
     def abort(self) -> None:
         if self._answer is not None:
@@ -96,6 +113,7 @@ class JournalCheck:
             checked.given_result.doubt = utf8_safe(self._given.doubt[:DIFFERENCE_CHARACTERS_MAX])
             checked.given_result.next_command = utf8_safe(self._given.next_command[:DIFFERENCE_CHARACTERS_MAX])
             checked.given_result.has_codec = self._has_codec
+            checked.given_result.encoded = self._given.encoded
         answer(checked)
 
     def _mismatched_command(self) -> int:

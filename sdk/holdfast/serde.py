@@ -199,7 +199,7 @@ class JsonSerde(Generic[T]):
         elif self._plain is not None:
             value = _coerce(value, self._plain)
         try:
-            data, may_hold_float = self._encode(value)
+            data, may_hold_float, is_plain = self._encode(value)
             if may_hold_float and data.find(b"null") >= 0 and value is not None:  # `in` takes ten times as long
                 check_finite(value, _to_json)
         except UnicodeEncodeError as error:
@@ -210,14 +210,13 @@ class JsonSerde(Generic[T]):
             raise InvalidValue(f"{error} - at `{place_of_error(value, self._encode)}`") from None
         except (ValueError, OverflowError, RecursionError) as error:
             raise InvalidValue(str(error)) from None
-        is_plain = not self._is_exact and is_plain_json(value, BUILTINS)
-        if not (self._is_exact or is_plain):
+        if not (is_plain or self._is_exact):
             data = self._noted(value, data)
         if self._omitted_fields:
             self._check_private_fields(value, data)
         if self._change_check is not None:
             self._change_check.check(value, data, self.deserialize)
-        elif self._empty_is_none and type(value) not in SCALARS:
+        elif self._empty_is_none and not is_plain:
             _check_by_own_classes(value)
         if self.kept and not (is_plain and self.kept is Kept.KEYS):
             check_kept(self.kept, self.type_hint, value, data, self.deserialize)

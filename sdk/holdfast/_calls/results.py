@@ -15,7 +15,7 @@ from holdfast._calls.declaration import classes_read_by, declaration_of_result
 from holdfast._calls.other_classes import confused_member
 from holdfast._values.changes import cached_by_class
 from holdfast._values.coercions import lossy_conversion
-from holdfast._values.fields import is_written_as, replacements
+from holdfast._values.fields import has_only_added_or_removed, is_written_as, replacements
 from holdfast._values.layouts import may_have_layout, with_layout
 from holdfast._values.mode import MODE
 from holdfast._values.notes import Remarks, for_reader, remarked, remarks_in, trailer_with
@@ -94,6 +94,8 @@ def _loss(sender: Declaration, own: Declaration, serde: Serde[Any], content: byt
         return None
     if problem := confused_member(sender, own, content, value):
         return problem
+    if has_only_added_or_removed(value, content):
+        return None
     for each in replacements(content, value):
         for name, member in each.dropped.items():
             if member not in each.filled.values():  # Otherwise the default gives the same value.

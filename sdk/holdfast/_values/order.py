@@ -31,7 +31,8 @@ def sorting_dicts() -> Generator[None]:
 class Encoder:
     """A JSON encoder. ``convert`` returns plain data for the classes that msgspec does not know.
 
-    Its methods return the JSON, and whether the value may hold a float, which could have become null.
+    Its methods return the JSON, whether the value may hold a float, which could have become null, and whether it is
+    known to be plain JSON.
     """
 
     def __init__(self, convert: Callable[[Any], Any]) -> None:
@@ -39,13 +40,13 @@ class Encoder:
         self._unsorted = msgspec.json.Encoder(enc_hook=convert).encode
         self._sorted = msgspec.json.Encoder(enc_hook=convert, order="deterministic").encode
 
-    def in_order(self, value: Any) -> tuple[bytes, bool]:
+    def in_order(self, value: Any) -> tuple[bytes, bool, bool]:
         if MODE.get().sorts_dicts:
             return self.sorted(value)
         data = self._unsorted(value)
-        has_only_builtins, may_hold_float = survey(value)
+        has_only_builtins, may_hold_float, is_plain = survey(value)
         if has_only_builtins:
-            return data, may_hold_float
+            return data, may_hold_float, is_plain
         has_sets = is_rearranged = False
         for part in parts_of(value):
             if issubclass(kind := part.__class__, _SETS):
@@ -53,16 +54,16 @@ class Encoder:
             elif issubclass(kind, OrderedDict):  # msgspec does not see the effect of `move_to_end`, but a copy does.
                 is_rearranged |= list(part) != list(cast("Any", dict).keys(part))
         if not (has_sets or is_rearranged):
-            return data, True
+            return data, True, False
         value = deepcopy(value) if is_rearranged else value
-        return self._unsorted(_with_order_of(self._plain(value), self._sorted_plain(value))), True
+        return self._unsorted(_with_order_of(self._plain(value), self._sorted_plain(value))), True, False
 
-    def sorted(self, value: Any) -> tuple[bytes, bool]:
+    def sorted(self, value: Any) -> tuple[bytes, bool, bool]:
         """Sort dicts too. For a value without any, this is the same as `in_order`, and faster."""
         try:
-            return self._sorted(value), True
+            return self._sorted(value), True, False
         except TypeError:  # msgspec can't sort keys that are not strings, such as ints.
-            return self._sorted(self._sorted_plain(value)), True
+            return self._sorted(self._sorted_plain(value)), True, False
 
     def _plain(self, value: Any) -> Any:
         return msgspec.to_builtins(value, str_keys=True, enc_hook=self._convert)

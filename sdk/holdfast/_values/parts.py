@@ -14,6 +14,7 @@ PLAIN = SCALARS | {dict, list}
 TEXT = frozenset({str})
 BUILTINS = PLAIN | {tuple}
 _WITHOUT_FLOAT = BUILTINS - {float}
+_flattened, _is_dict = chain.from_iterable, dict.__instancecheck__
 
 
 @cached_by_class
@@ -24,20 +25,22 @@ def container_of(kind: Any) -> type[Any] | None:
     return list if issubclass(kind, Sequence) and not issubclass(kind, str | bytes | bytearray | memoryview) else None
 
 
-def survey(value: Any) -> tuple[bool, bool]:
-    """Return whether a value consists of dicts, lists, tuples and scalars, and whether it may hold a float. It must not
-    contain itself.
+def survey(value: Any) -> tuple[bool, bool, bool]:
+    """Return whether a value consists of dicts, lists, tuples and scalars, whether it may hold a float, and whether it
+    also `is_plain_json` with those classes. It must not contain itself.
 
     This is several times faster than `parts_of`: the collector, which must see every container, lists a whole level.
     """
-    level = [value]
-    while level and _WITHOUT_FLOAT.issuperset(map(type, level)):
+    level, may_hold_float = [value], False
+    parts: list[Any] = []
+    while level:
+        if not _WITHOUT_FLOAT.issuperset(map(type, level)):
+            if not BUILTINS.issuperset(map(type, level)):
+                return False, True, False
+            may_hold_float = True
+        parts += level
         level = get_referents(*level)
-    if not level:
-        return True, False
-    while level and BUILTINS.issuperset(map(type, level)):
-        level = get_referents(*level)
-    return not level, True
+    return True, may_hold_float, TEXT.issuperset(map(type, _flattened(filter(_is_dict, parts))))
 
 
 def is_plain_json(value: Any, classes: frozenset[object] = PLAIN, keys: frozenset[object] = TEXT) -> bool:
@@ -46,7 +49,7 @@ def is_plain_json(value: Any, classes: frozenset[object] = PLAIN, keys: frozense
     With `BUILTINS` as ``classes``, it may have tuples too. ``keys`` may allow further classes of keys."""
     level = [value]
     while level and classes.issuperset(map(type, level)):
-        if not keys.issuperset(map(type, chain.from_iterable(filter(dict.__instancecheck__, level)))):
+        if not keys.issuperset(map(type, _flattened(filter(_is_dict, level)))):
             return False
         level = get_referents(*level)
     return not level

@@ -49,6 +49,8 @@ CHANGES = {
     "member in a field": (basket := outer(Voucher | Credit), basket([Credit()]), outer(Voucher), "Credit as Voucher"),
     "tagged member": (ByCard | ByCode | ByBank, ByBank(), ByCard | ByCode, "another release"),
     "retyped field": (zipped := model("Quote", zip=""), zipped(zip="01234"), model("Quote", zip=0), "`zip`"),
+    "merged keys": (keyed := make_dataclass("Quote", [("by_id", dict[str, int])]), keyed({"1": 2, "01": 2}),
+                    create_model("Quote", by_id=(dict[int, int], {})), "`by_id`"),
     "renamed field at its default": (Renamed, Renamed(5), Old, Old(5)),
     "added field": (Wider, Wider(5, 3, "gift"), Old, Old(5, 3)),
     "removed field": (Old, Old(5, 3), Wider, Wider(5, 3)),

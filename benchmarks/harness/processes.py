@@ -24,7 +24,7 @@ from holdfast_proto import admin_pb2, admin_pb2_grpc
 NAMESPACE_HEADER = "holdfast-namespace"  # Not imported, because this module also runs on earlier releases' packages.
 PORTS_PER_NODE = 4
 PORTS_PER_BLOCK = 20
-BLOCKS = range(10_000, 32_000, PORTS_PER_BLOCK)
+BLOCKS = range(10_100, 32_000, PORTS_PER_BLOCK)  # Browsers and `fetch` refuse some ports up to 10080.
 CLAIMS_MAX = 64
 EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 READY_SECONDS_MAX = 180.0  # a start takes a second or two, but a minute on a busy machine that must compile it

@@ -53,7 +53,7 @@ async def run_program(ctx: Context, directory: str) -> None:
 
 def send_pid() -> bool:
     with SyncClient(os.environ["HOLDFAST_CONNECT"]) as client:
-        client.send(pid)
+        client.send(pid).result()
     return is_main_process()
 
 

@@ -861,6 +861,7 @@ class InputCommandMessage(_message.Message):
     START_SHAPE_FIELD_NUMBER: _builtins.int
     ACCEPTED_FOR_FIELD_NUMBER: _builtins.int
     UPDATE_VERDICTS_FIELD_NUMBER: _builtins.int
+    SORTED_DIGEST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     shape: _builtins.str
     """Holdfast extension: what the handler took when the call was accepted. "*" is one value, and the parameter's name
@@ -879,6 +880,8 @@ class InputCommandMessage(_message.Message):
     """Holdfast extension: a digest of the handler's input in the version that accepted it"""
     update_verdicts: _builtins.bytes
     """Holdfast extension: those of the Checkpoint that has begun this journal"""
+    sorted_digest: _builtins.bytes
+    """Holdfast extension: that of the call by which a handler has sent this input"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     @_builtins.property
@@ -900,10 +903,11 @@ class InputCommandMessage(_message.Message):
         start_shape: _builtins.str = ...,
         accepted_for: _builtins.int = ...,
         update_verdicts: _builtins.bytes = ...,
+        sorted_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_for", b"accepted_for", "declaration", b"declaration", "declaration_rest", b"declaration_rest", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "start_shape", b"start_shape", "update_verdicts", b"update_verdicts", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_for", b"accepted_for", "declaration", b"declaration", "declaration_rest", b"declaration_rest", "headers", b"headers", "name", b"name", "readings", b"readings", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_shape", b"start_shape", "update_verdicts", b"update_verdicts", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1318,6 +1322,7 @@ class CallCommandMessage(_message.Message):
     SHAPE_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
     START_DECLARATION_FIELD_NUMBER: _builtins.int
+    SORTED_DIGEST_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1342,6 +1347,8 @@ class CallCommandMessage(_message.Message):
     """Holdfast's addition; see declarations.py"""
     start_declaration: _builtins.str
     """the same for the run's input in the header x-holdfast-start"""
+    sorted_digest: _builtins.bytes
+    """Holdfast's addition, with an idempotency key: as in InvokeRequest. A codec moves it to the header x-holdfast-coded."""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
     @_builtins.property
@@ -1374,10 +1381,11 @@ class CallCommandMessage(_message.Message):
         shape: _builtins.str = ...,
         declaration: _builtins.str = ...,
         start_declaration: _builtins.str = ...,
+        sorted_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "acquisitions", b"acquisitions", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "held", b"held", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "may_be_refused", b"may_be_refused", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "start_declaration", b"start_declaration", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "acquisitions", b"acquisitions", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "held", b"held", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "may_be_refused", b"may_be_refused", "name", b"name", "parameter", b"parameter", "result_completion_id", b"result_completion_id", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_declaration", b"start_declaration", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015
@@ -1416,6 +1424,7 @@ class OneWayCallCommandMessage(_message.Message):
     SHAPE_FIELD_NUMBER: _builtins.int
     DECLARATION_FIELD_NUMBER: _builtins.int
     START_DECLARATION_FIELD_NUMBER: _builtins.int
+    SORTED_DIGEST_FIELD_NUMBER: _builtins.int
     service_name: _builtins.str
     handler_name: _builtins.str
     parameter: _builtins.bytes
@@ -1436,6 +1445,8 @@ class OneWayCallCommandMessage(_message.Message):
     declaration: _builtins.str
     """as in CallCommandMessage"""
     start_declaration: _builtins.str
+    """as in CallCommandMessage"""
+    sorted_digest: _builtins.bytes
     """as in CallCommandMessage"""
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Header]: ...
@@ -1458,10 +1469,11 @@ class OneWayCallCommandMessage(_message.Message):
         shape: _builtins.str = ...,
         declaration: _builtins.str = ...,
         start_declaration: _builtins.str = ...,
+        sorted_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "idempotency_key", b"idempotency_key", "limit_key", b"limit_key", "scope", b"scope"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "start_declaration", b"start_declaration", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key", "_limit_key", b"_limit_key", "_scope", b"_scope", "declaration", b"declaration", "handler_name", b"handler_name", "headers", b"headers", "idempotency_key", b"idempotency_key", "invocation_id_notification_idx", b"invocation_id_notification_idx", "invoke_time", b"invoke_time", "is_workflow_run", b"is_workflow_run", "key", b"key", "limit_key", b"limit_key", "name", b"name", "parameter", b"parameter", "scope", b"scope", "service_name", b"service_name", "shape", b"shape", "sorted_digest", b"sorted_digest", "start_declaration", b"start_declaration", "task", b"task"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__idempotency_key: _TypeAlias = _typing.Literal["idempotency_key"]  # noqa: Y015
     _WhichOneofArgType__idempotency_key: _TypeAlias = _typing.Literal["_idempotency_key", b"_idempotency_key"]  # noqa: Y015

@@ -365,8 +365,7 @@ class CalledWith(TypedDict, total=False):
     idempotency_key: str
     """Calls with the same key run the handler once and share its result, for its ``idempotency_retention``.
 
-    A call with a used key and other input fails with 422. Inputs are compared as for `CallOptions`, unless a codec has
-    encoded them.
+    A call with a used key and other input fails with 422. Inputs are compared as for `CallOptions`.
     """
     headers: Mapping[str, str]
     """Headers for the called handler, which reads them as ``ctx.headers``."""

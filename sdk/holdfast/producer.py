@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any, ParamSpec, Required, Self, TypedDict, TypeVar, Unpack, overload
 
+from holdfast._calls.repeated_keys import with_sorted_dicts
 from holdfast._calls.target import checked_handler, split_options
 from holdfast._client.records import RecordStream
-from holdfast._client.repeated_keys import with_sorted_dicts
 from holdfast._client.request import encode_body, headers_for, target_of, written_for
 from holdfast.handler import Handler
 from holdfast_proto import ingress_pb2 as pb

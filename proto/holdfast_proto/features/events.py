@@ -16,6 +16,9 @@ CODED_HEADER = "x-holdfast-coded"
 """The request header that indicates that the caller uses a codec, and can decode an encoded response."""
 CODED_AT_RANDOM = "random"
 """Its value if that codec encodes a body differently each time, so that a node can't compare two requests."""
+CODED_DIGEST_CHARACTERS = 16
+"""In a call with an idempotency key, its value is two digests of this length. The first is of an encoded constant, so
+it changes with the codec's key, and each time if the codec is random. If it agrees, the second tells inputs apart."""
 
 NAME_CHARACTERS_MAX = 128
 KEY_BYTES_MAX = 1_024

@@ -202,13 +202,14 @@ TRAITS: Mapping[int, Traits] = {
     M.CALL: Traits(
         message=pb.CallCommandMessage, format=1, access=Access.NONE, needs_own_sdk=False,
         reach=Reach.WORK, reset=OnReset.RETRIES, delay=Delay.NONE, is_idle=False,
-        payload_field="parameter", ignored_fields=("held", "acquisitions", "may_be_refused", "is_workflow_run"),
+        payload_field="parameter",
+        ignored_fields=("held", "acquisitions", "may_be_refused", "is_workflow_run", "sorted_digest"),
         issued_as="call", awaited_as="call of", visible=Visible.SUBJECT,
     ),
     M.ONE_WAY_CALL: Traits(
         message=pb.OneWayCallCommandMessage, format=1, access=Access.NONE, needs_own_sdk=False,
         reach=Reach.WORK, reset=OnReset.KEEPS, delay=Delay.NONE, is_idle=False,
-        payload_field="parameter", ignored_fields=("invoke_time", "is_workflow_run"),
+        payload_field="parameter", ignored_fields=("invoke_time", "is_workflow_run", "sorted_digest"),
         issued_as="send", awaited_as="id of the call of", visible=Visible.SUBJECT,
     ),
     M.SEND_SIGNAL: Traits(

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import Any
 
 from holdfast_proto.values.declarations import Declaration, classes_of_message, parse_declaration
+from holdfast_proto.values.defaulted_fields import without_defaulted
 from holdfast_proto.values.readings import ONE_VALUE
 from holdfast_proto.values.schemas import is_default
 
@@ -31,17 +32,13 @@ _ROOT = ""
 _Path = tuple[str | int, ...]
 
 
-def outline_of(body: bytes, declaration: Declaration, *, has_sets: bool = False) -> bytes:
-    """Return the outline of an input; nothing if it is no JSON, or exceeds a limit.
-
-    With ``has_sets``, the order of arrays does not count, since a declaration does not say which of them are sets.
-    """
+def outline_of(body: bytes, declaration: Declaration) -> bytes:
+    """Return the outline of an input; nothing if it is no JSON, or exceeds a limit."""
     if len(body) > BODY_BYTES_MAX:
         return b""
     walk = _Walk(declaration)
     try:
-        value = json.loads(body.decode(), parse_float=_number) if body else {}
-        value = _with_sorted_arrays(value, 0) if has_sets else value
+        value = json.loads(without_defaulted(body).decode(), parse_float=_number) if body else {}
         if body and declaration.shape.startswith(ONE_VALUE):
             value = {declaration.only_name: value}
         walk.visit(value, _ROOT, (), declaration.defaults if declaration.shape or not body else None)
@@ -53,9 +50,9 @@ def outline_of(body: bytes, declaration: Declaration, *, has_sets: bool = False)
     return b"".join(_digest(name, _NAME_BYTES) + _digest(values, _VALUE_BYTES) for name, values in found)
 
 
-def repeats(first: bytes, body: bytes, declaration: Declaration, *, has_sets: bool = False) -> bool:
-    """Return whether an input has the value of the outline ``first``, apart from members that its sender lacks."""
-    earlier, later = _entries(first), _entries(outline_of(body, declaration, has_sets=has_sets))
+def repeats(first: bytes, outline: bytes, declaration: Declaration) -> bool:
+    """Return whether ``outline`` has the value of ``first``, apart from members that its declaration lacks."""
+    earlier, later = _entries(first), _entries(outline)
     if declaration.shape and not declaration.has_unlisted_fields:
         parameters = declaration.shape.removeprefix(ONE_VALUE).split(",")
         names = {_digest(name, _NAME_BYTES) for name in (*parameters, *(each.name for each in declaration.fields))}
@@ -65,8 +62,8 @@ def repeats(first: bytes, body: bytes, declaration: Declaration, *, has_sets: bo
 
 def messages_agree(first: bytes, first_declaration: str, second: bytes, second_declaration: str) -> bool:
     """Like `repeats`, for two messages such as events."""
-    outline = outline_of(first, _as_input(first_declaration))
-    return repeats(outline, second, _as_input(second_declaration))
+    earlier, later = _as_input(first_declaration), _as_input(second_declaration)
+    return repeats(outline_of(first, earlier), outline_of(second, later), later)
 
 
 def _as_input(text: str) -> Declaration:
@@ -117,16 +114,6 @@ class _Walk:
         if default or not isinstance(member, dict) or depth > DEPTH_MAX or not (own := self._defaults_of(member)):
             return False
         return all(self._is_default(each, own[key], depth + 1) for key, each in member.items())
-
-
-def _with_sorted_arrays(value: Any, depth: int) -> Any:
-    if depth > DEPTH_MAX:
-        raise RecursionError("the value is nested too deeply")
-    if isinstance(value, list):
-        return sorted((_with_sorted_arrays(item, depth + 1) for item in value), key=json.dumps)
-    if isinstance(value, dict):
-        return {key: _with_sorted_arrays(value[key], depth + 1) for key in sorted(value)}
-    return value
 
 
 def _number(text: str) -> int | float | list[str]:

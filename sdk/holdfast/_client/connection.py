@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from holdfast._calls.error_texts import make_readable, readable
+from holdfast._calls.repeated_keys import coded_digests, sorted_digest, with_sorted_dicts
 from holdfast.codec import CODED_HEADER, PLAINTEXT, Codec, decode, encode
 from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
@@ -19,6 +20,7 @@ from holdfast_proto import ingress_pb2 as pb
 from holdfast_proto.features.events import CODED_AT_RANDOM
 from holdfast_proto.features.workflow_messages import START_HEADER, start_body, start_text
 from holdfast_proto.names.namespaces import DEFAULT
+from holdfast_proto.values.bodies import SORTED_BYTES_MAX, digest_of
 
 
 class Connection(Protocol):
@@ -128,10 +130,13 @@ class CodedConnection(Connection):
     def __init__(self, connection: Connection, codec: Codec) -> None:
         self._connection = connection
         self._codec = codec
+        self.encodes = codec is not PLAINTEXT
 
-    def encoded(self, body: bytes) -> bytes:
-        """Return a body as this connection would send it."""
-        return encode(self._codec, body)
+    def add_digests(self, request: pb.InvokeRequest | pb.PublishRequest, body: bytes, sorted_body: bytes) -> None:
+        """Implement `add_digest`. A key that a client of 0.10.0 has used has only the first of these."""
+        if sorted_body != body:
+            request.sorted_digest = digest_of(encode(self._codec, sorted_body))
+        request.headers[CODED_HEADER] = coded_digests(self._codec, sorted_digest(sorted_body))
 
     def decoded(self, body: bytes) -> bytes:
         """Return a stored body as its sender wrote it."""
@@ -247,7 +252,7 @@ class CodedConnection(Connection):
     def _encode_headers(self, headers: MutableMapping[str, str]) -> None:
         if self._codec is PLAINTEXT:
             return
-        headers[CODED_HEADER] = "1"
+        headers[CODED_HEADER] = headers.get(CODED_HEADER) or "1"
         if START_HEADER in headers:
             headers[START_HEADER] = start_text(encode(self._codec, start_body(headers[START_HEADER])))
 
@@ -267,3 +272,15 @@ def why_unconnected(expired: TimeoutError) -> str:
     """Return the end of a timeout's message, if the time has run out while no node could be reached."""
     cause = expired.__context__ and expired.__context__.__cause__
     return f"; there was no connection: {cause}" if isinstance(cause, NotConnected) and str(cause) else ""
+
+
+def add_digest(
+    connection: Connection, request: pb.InvokeRequest | pb.PublishRequest, body: bytes, serialize: Callable[[], bytes]
+) -> None:
+    """Give a request with an idempotency key its digest, unless a node can compute that. ``serialize`` has returned
+    ``body``."""
+    sorted_body = with_sorted_dicts(body, serialize)
+    if isinstance(connection, CodedConnection) and connection.encodes:
+        connection.add_digests(request, body, sorted_body)
+    elif sorted_body != body or len(body) > SORTED_BYTES_MAX:
+        request.sorted_digest = sorted_digest(sorted_body)

@@ -165,7 +165,7 @@ def _record_if_unconsumed(context: ApplyContext, update: InvocationUpdate, comma
         return
     # A call of a workflow gets 409, and a client that reuses an idempotency key gets 422.
     gets_error = (command.sink is not None or command.is_awaited) if is_workflow else bool(command.request)
-    gets_error = gets_error or (command.sink is not None and used_keys.is_checked(context, command))
+    gets_error = gets_error or (command.sink is not None and used_keys.is_checked(context, row, command))
     if not (gets_error or _has_unique_id(update)) and original_input.plainly_differs(context, row, command):
         why = f"{holder} has used its key, with other input; give different work different keys"
         is_reported = command.idempotency_key is not None and context.format >= DROPPED_STARTS_FORMAT

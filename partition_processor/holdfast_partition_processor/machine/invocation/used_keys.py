@@ -29,15 +29,17 @@ _BY_SEND = b"s"
 """Follows the id of a refused caller that has not been told, because it has made a send."""
 
 
-def is_checked(context: ApplyContext, call: c.Invoke) -> bool:
-    """Return whether `refuse_other_input` applies to a call."""
+def is_checked(context: ApplyContext, holder: Invocation, call: c.Invoke) -> bool:
+    """Return whether `refuse_other_input` applies to a call. If not, other input is listed as unconsumed."""
     is_from_handler = call.by is c.InvokedBy.SERVICE and call.idempotency_key is not None
-    return is_from_handler and context.format >= COMPARED_CALLS_FORMAT
+    if not is_from_handler or context.format < COMPARED_CALLS_FORMAT:
+        return False
+    return not original_input.may_be_reordered(context.storage, holder, call)
 
 
 def refuse_other_input(context: ApplyContext, holder: InvocationUpdate, call: c.Invoke) -> bool:
     """Refuse a handler's call or send if ``holder`` has used its key with other input. Return whether it is refused."""
-    if not is_checked(context, call):
+    if not is_checked(context, holder.row, call):
         return False
     differs = original_input.plainly_differs(context, holder.row, call)
     sender = call.by_id + _BY_SEND

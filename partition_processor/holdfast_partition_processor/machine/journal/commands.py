@@ -46,6 +46,7 @@ from holdfast_partition_processor.machine.retention import key_expiry, scratch
 from holdfast_partition_processor.machine.stand_ins import messages as stand_ins
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.release import (
+    COMPARED_CALLS_FORMAT,
     DECLARATIONS_FORMAT,
     NAMESPACES_FORMAT,
     OVERSIZED_RESULTS_FORMAT,
@@ -88,6 +89,7 @@ from holdfast_proto.features.workflow_messages import split_start
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.names.namespaces import SEPARATOR, qualify, reference_to, resolve_reference
+from holdfast_proto.values.bodies import DIGEST_BYTES, digest_of
 from holdfast_proto.values.readings import shape_field
 
 _CALLEE_COMPLETION, _CALL_COMPLETION = int(M.CALL_INVOCATION_ID_COMPLETION), int(M.CALL_COMPLETION)
@@ -337,6 +339,11 @@ def call(
     if resolved.trace:  # The node's trace context replaces the one from the SDK.
         headers = [header for header in headers if header.key not in (TRACEPARENT, TRACESTATE)]
     encoded_headers = pb.InputCommandMessage(headers=headers).SerializeToString() if headers else b""
+    description, key = _description(context, resolved), _idempotency_key(update, message, resolved)
+    if key is not None and context.format >= COMPARED_CALLS_FORMAT:
+        # Restate's SDKs send no digest. Their JSON counts as it is written, like that of an HTTP request.
+        digest = message.sorted_digest[:DIGEST_BYTES] if update.row.uses_own_sdk else digest_of(value)
+        description += pb.InputCommandMessage(sorted_digest=digest).SerializeToString()
     if isinstance(message, pb.CallCommandMessage):
         sink = ResponseSink(update.id, message.result_completion_id, _CALL_COMPLETION, update.row.incarnation)
         execute_at_ms = 0
@@ -345,11 +352,11 @@ def call(
     command = Invoke(
         id=callee,
         target=resolved.target,
-        input=resolved.trace + encoded_headers + _description(context, resolved) + value_prefix(len(value)) + value,
+        input=resolved.trace + encoded_headers + description + value_prefix(len(value)) + value,
         by=_BY_SERVICE,
         by_id=update.id,
         sink=sink,
-        idempotency_key=_idempotency_key(update, message, resolved),
+        idempotency_key=key,
         execute_at_ms=execute_at_ms,
         completion_retention_ms=resolved.completion_retention_ms,
         journal_retention_ms=resolved.journal_retention_ms,

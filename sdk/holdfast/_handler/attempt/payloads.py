@@ -20,6 +20,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from holdfast._calls.error_texts import class_of_trace, frames_and_classes
+from holdfast._calls.repeated_keys import coded_digests
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.coded_errors import CodedErrors
 from holdfast._handler.journal.journal import Journal
@@ -240,7 +241,7 @@ class AttemptPayloads:
         if code in WITH_HEADERS:
             _convert_start(message, self._codec, encode)
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages
-            headers.add(key=CODED_HEADER, value="1")
+            headers.add(key=CODED_HEADER, value=_take_digest(message, self._codec) or "1")
         return encode_frame(code, message.SerializeToString(), flags)
 
     def _with_encoded_errors(self, code: int, frame: bytes, flags: int) -> bytes:
@@ -319,6 +320,14 @@ def _convert_start(message: Any, codec: Codec, convert: Convert) -> None:
     for header in message.headers:
         if header.key == START_HEADER:
             header.value = start_text(convert(codec, start_body(header.value)))
+
+
+def _take_digest(message: Any, codec: Codec) -> str:
+    """Remove a call's digest, and return it encoded; nothing if it has none."""
+    if not (digest := getattr(message, "sorted_digest", b"")):
+        return ""
+    message.sorted_digest = b""
+    return coded_digests(codec, digest)
 
 
 def _convert_step_mark(body: bytes, codec: Codec, convert: Convert) -> bytes:

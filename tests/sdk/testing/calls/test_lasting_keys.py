@@ -13,6 +13,7 @@ from holdfast import Context, Event, IngressError, Service, TerminalError, Workf
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.operations.failed_work import DropFailures
+from holdfast_proto.values.bodies import digest_of
 from tests.sdk.testing.errors.test_kept_failures import Shop
 from tests.sdk.testing.scrambled_codec import SECRET
 from tests.sdk.testing.step_tools import detail_of, unconsumed
@@ -230,9 +231,10 @@ async def test_a_full_disk_takes_the_journal_of_a_failure_but_not_its_key() -> N
 
 @pytest.mark.parametrize("later", ["1s", "3d"])
 @pytest.mark.parametrize("how", ["call", "send"])
-async def test_a_handler_gets_422_for_other_input(how: str, later: str) -> None:
+@pytest.mark.parametrize("is_coded", [False, True], ids=["plain", "coded"])
+async def test_a_handler_gets_422_for_other_input(is_coded: bool, how: str, later: str) -> None:
     bank = Bank()
-    async with Engine(bank.services) as engine:
+    async with Engine(bank.services, codec=Keyed() if is_coded else None) as engine:
         await engine.call(bank.settle, how, [500])
         await engine.advance(later)
         assert await code_of(engine.call(bank.settle, how, [9500])) == 422
@@ -284,13 +286,20 @@ class Transfer(pydantic.BaseModel):
     tags: set[int] = set()
 
 
-@pytest.mark.parametrize("later", ["1s", "3d"])
-async def test_a_set_does_not_hide_the_order_of_a_clients_tuple(later: str) -> None:
-    shop, take, _ = keyed_relay(Transfer, [])
-    async with Engine([shop]) as engine:
-        await engine.call(take, Transfer(accounts=("ada", "bob")), idempotency_key="k")
-        await engine.advance(later)
-        assert await code_of(engine.call(take, Transfer(accounts=("bob", "ada")), idempotency_key="k")) == 422
+class Notes(pydantic.BaseModel):
+    texts: dict[str, str]
+
+
+class Keyed:
+    """Encodes equal data alike for as long as it has one key."""
+
+    key = b"1"
+
+    def encode(self, data: bytes) -> bytes:
+        return self.key + data[::-1]
+
+    def decode(self, data: bytes) -> bytes:
+        return data[:0:-1]
 
 
 LARGE = "x" * 1_100_000
@@ -298,6 +307,23 @@ REPEATS = {
     "set": (Tagged, Tagged(tags={0, 8}), Tagged(tags={8, 0}), Tagged(tags={80})),
     "large set": (Tagged, *(Tagged(tags=set(each), padding=LARGE[:70_000]) for each in ([0, 8], [8, 0], [0, 9]))),
     "large dict": (dict[str, str], {"a": LARGE, "b": "1"}, {"b": "1", "a": LARGE}, {"b": "2", "a": LARGE}),
+    "tuple beside a set": (
+        Transfer,
+        Transfer(accounts=("ada", "bob"), tags={0, 8}),
+        Transfer(accounts=("ada", "bob"), tags={8, 0}),
+        Transfer(accounts=("bob", "ada"), tags={0, 8}),
+    ),
+    "large text and a set": (
+        Tagged,
+        *(Tagged(tags={1}, padding=LARGE[:70_000] + end) for end in ("ab", "ab", "ba")),
+    ),
+    "list in a large dict": (dict[str, list[str]], {"a": [LARGE, "1"]}, {"a": [LARGE, "1"]}, {"a": ["1", LARGE]}),
+    "large model": (
+        Notes,
+        Notes(texts={"a": LARGE, "b": "1"}),
+        Notes(texts={"b": "1", "a": LARGE}),
+        Notes(texts={"1": "b", "a": LARGE}),
+    ),
     "bare list": (list[int], [0, 8], [0, 8], [8, 0]),
     "list": (Ranked, Ranked(tags=[0, 8]), Ranked(tags=[0, 8]), Ranked(tags=[8, 0])),
 }
@@ -305,29 +331,139 @@ REPEATS = {
 
 @pytest.mark.parametrize("later", ["1s", "3d"])
 @pytest.mark.parametrize("begins", ["client", "handler"])
+@pytest.mark.parametrize("codec", [None, Keyed()], ids=["plain", "coded"])
 @pytest.mark.parametrize("name", REPEATS)
-async def test_only_the_order_of_lists_counts(name: str, begins: str, later: str) -> None:
+async def test_only_the_order_of_lists_counts(name: str, codec: Any, begins: str, later: str) -> None:
     kind, *values = REPEATS[name]
     shop, take, relay = keyed_relay(kind, values)
-    async with Engine([shop]) as engine:
+    async with Engine([shop], codec=codec) as engine:
         senders = {
             "client": lambda index: engine.call(take, values[index], idempotency_key="k"),
             "handler": lambda index: engine.call(relay, index),
         }
         await senders[begins](0)
         await engine.advance(later)
-        if kind is Tagged and (begins, later) == ("client", "3d"):
-            del senders["handler"]  # Only the digest of the client's order is left, and a handler sends none.
         for send in senders.values():
             assert await send(1) == "taken"
             assert await code_of(send(2)) == 422
 
 
-async def test_the_order_of_a_list_counts_in_a_large_dict() -> None:
-    shop, _, relay = keyed_relay(dict[str, list[str]], [{"a": [LARGE, "1"]}, {"a": ["1", LARGE]}])
+@pytest.mark.parametrize("later", ["1s", "3d"])
+@pytest.mark.parametrize("body", [b'{"tags": [0, 8]}', b'{"padding": "", "tags": [0, 8.0]}'])
+async def test_a_handler_matches_json_that_came_without_a_digest(body: bytes, later: str) -> None:
+    shop, _, relay = keyed_relay(Tagged, [Tagged(tags={0, 8}), Tagged(tags={0, 9})])
     async with Engine([shop]) as engine:
-        await engine.call(relay, 0)
-        assert await code_of(engine.call(relay, 1)) == 422
+        keyed = engine.options(idempotency_key="k", headers={"content-type": "application/json"})
+        await keyed.call_by_name("shop", "take", body)
+        await engine.advance(later)
+        assert (await engine.call(relay, 0), await code_of(engine.call(relay, 1))) == ("taken", 422)
+
+
+@pytest.mark.parametrize("codec", [None, Keyed()], ids=["plain", "coded"])
+async def test_a_call_by_name_has_a_digest_too(codec: Any) -> None:
+    kind, *values = REPEATS["tuple beside a set"]
+    shop, _, _ = keyed_relay(kind, [])
+
+    @shop.handler
+    async def by_name(ctx: Context, index: int) -> str:
+        return await ctx.options(idempotency_key="k").call_by_name("shop", "take", values[index], type=str)
+
+    async with Engine([shop], codec=codec) as engine:
+        assert await engine.call(by_name, 0) == await engine.call(by_name, 1) == "taken"
+        assert await code_of(engine.call(by_name, 2)) == 422
+
+
+def send_no_digests(patch: pytest.MonkeyPatch) -> None:
+    """Make handlers call as those of 0.10.0 do."""
+    patch.setattr("holdfast._handler.features.calls.sorted_digest", lambda body: b"")
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+@pytest.mark.parametrize("codec", [None, Keyed()], ids=["plain", "coded"])
+@pytest.mark.parametrize("old", [0, 1], ids=["first", "second"])
+@pytest.mark.parametrize("name", ["set", "large dict"])
+async def test_a_handler_without_digests_causes_no_422(name: str, old: int, codec: Any, later: str) -> None:
+    kind, *values = REPEATS[name]
+    shop, _, relay = keyed_relay(kind, values)
+    async with Engine([shop], codec=codec) as engine:
+        for index in (0, 1):
+            with pytest.MonkeyPatch.context() as patch:
+                if index == old:
+                    send_no_digests(patch)
+                assert await engine.call(relay, index) == "taken"
+            await engine.advance(later)
+
+
+@pytest.mark.parametrize("name", ["set", "list"])
+async def test_other_input_after_a_handler_without_digests_is_never_silent(name: str) -> None:
+    kind, *values = REPEATS[name]
+    shop, _, relay = keyed_relay(kind, values)
+    async with Engine([shop]) as engine:
+        with pytest.MonkeyPatch.context() as patch:
+            send_no_digests(patch)
+            await engine.call(relay, 0)
+        if kind is Tagged:
+            await engine.call(relay, 2)
+            assert len(await unconsumed(engine)) == 1
+        else:
+            assert await code_of(engine.call(relay, 2)) == 422
+
+
+@pytest.mark.parametrize("begins_with_digest", [False, True])
+async def test_a_replay_ignores_the_digest(begins_with_digest: bool) -> None:
+    bank, shop = Bank(), Service("shop")
+
+    @shop.handler
+    async def buy(ctx: Context) -> str:
+        ctx.options(idempotency_key="sent").send(bank.pay, 1)
+        result = await ctx.call(bank.pay, 2, idempotency_key="called")
+        await ctx.sleep("1d")
+        return result
+
+    async with Engine([*bank.services, shop]) as engine:
+        with pytest.MonkeyPatch.context() as patch:
+            if not begins_with_digest:
+                send_no_digests(patch)
+            buying = await engine.send(buy)
+            await engine.advance("1h")
+        with pytest.MonkeyPatch.context() as patch:
+            if begins_with_digest:
+                send_no_digests(patch)
+            await engine.deploy([*bank.services, shop])
+            assert await buying.result() == SECRET
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+async def test_a_codecs_new_key_causes_no_422_in_a_handler(later: str) -> None:
+    bank, codec = Bank(), Keyed()
+    async with Engine(bank.services, codec=codec) as engine:
+        await engine.call(bank.settle, "call", [500])
+        await engine.advance(later)
+        codec.key = b"2"
+        assert await engine.call(bank.settle, "call", [500]) == SECRET
+
+
+async def test_a_node_gets_no_digest_of_plain_text_under_a_codec() -> None:
+    bank, digest = Bank(), digest_of(b"500")
+    async with Engine(bank.services, codec=Keyed()) as engine:
+        for how in ("call", "send"):
+            await engine.call(bank.settle, how, [500])
+        assert rows_with(engine, repr(digest)[2:-1]) == rows_with(engine, digest.hex()[:12]) == []
+
+
+async def test_an_omitted_argument_is_other_input_under_a_codec() -> None:
+    shop = Service("shop")
+
+    @shop.handler
+    async def take(ctx: Context, count: int = 1) -> int:
+        return count
+
+    @shop.handler
+    async def relay(ctx: Context, counts: list[int]) -> int:
+        return await ctx.options(idempotency_key="k").call(take, *counts)
+
+    async with Engine([shop], codec=Keyed()) as engine:
+        assert (await engine.call(relay, []), await code_of(engine.call(relay, [9]))) == (1, 422)
 
 
 async def test_a_sender_that_corrects_its_input_gets_the_result() -> None:
@@ -432,3 +568,49 @@ async def test_a_new_field_counts_if_it_lacks_its_default() -> None:
         assert (await engine.publish(billed, line(5), idempotency_key="k")).previously_accepted
         assert await code_of(engine.publish(billed, line(5, "USD"), idempotency_key="k")) == 422
         assert await code_of(engine.call(pay, [line(5, "USD")], idempotency_key="k")) == 422
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+async def test_a_models_new_field_causes_no_422(later: str) -> None:
+    model = pydantic.create_model("Line", cents=int)
+    shop, _, relay = keyed_relay(model, [model(cents=5)])
+    async with Engine([shop]) as engine:
+        await engine.call(relay, 0)
+        await engine.advance(later)
+        model = pydantic.create_model("Line", cents=int, currency=(str, "EUR"))
+        shop, take, relay = keyed_relay(model, [model(cents=5), model(cents=5, currency="USD")])
+        await engine.deploy([shop])
+        assert await engine.call(relay, 0) == await engine.call(take, model(cents=5), idempotency_key="k")
+        assert await code_of(engine.call(relay, 1)) == 422
+
+
+async def test_a_new_field_causes_no_422_under_a_codec() -> None:
+    services, pay, relay, line = release()
+    async with Engine(services, codec=Keyed()) as engine:
+        await engine.call(relay, [line(5)])
+        services, pay, relay, line = release(("currency", str, field(default="EUR")))
+        await engine.deploy(services)
+        assert await engine.call(pay, [line(5)], idempotency_key="k") == await engine.call(relay, [line(5)]) == 1
+
+
+@pytest.mark.parametrize("later", ["1s", "3d"])
+@pytest.mark.parametrize(
+    ("before", "after", "matches"),
+    [
+        (("fee", int, 5), ("fee", float, 5.0), True),
+        (("fee", int, 5), ("fee", int | None, 5), True),
+        (("fees", list[int], [1, 2]), ("fees", tuple[int, ...], (1, 2)), True),
+        (("fee", int, 5), ("fee", str, "5"), False),
+        (("debit", int, 5), ("credit", int, 5), False),
+    ],
+    ids=["float", "optional", "tuple", "text", "renamed"],
+)
+async def test_a_changed_field_matches_if_it_keeps_its_json(before: Any, after: Any, matches: bool, later: str) -> None:
+    services, _, relay, line = release(before[:2])
+    async with Engine(services) as engine:
+        await engine.call(relay, [line(5, before[2])])
+        await engine.advance(later)
+        services, _, relay, line = release(after[:2])
+        await engine.deploy(services)
+        again = engine.call(relay, [line(5, after[2])])
+        assert await again == 1 if matches else await code_of(again) == 422

@@ -23,6 +23,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from holdfast._calls.declaration import declaration_of_event
 from holdfast._values.type_form import TypeForm
+from holdfast._values.unset_fields import serialize_noting_unset
 from holdfast.errors import DefinitionError, InvalidValue, TerminalError
 from holdfast.retry_policy import Duration, to_ms
 from holdfast.serde import Serde, as_serde, type_name
@@ -99,7 +100,7 @@ class KeyedEvent(Generic[T]):
         """Return the value as bytes. Raises InvalidValue if its receivers could not read it."""
         serde = self.event.serde
         try:
-            content = bytes(serde.serialize(value))
+            content = bytes(serialize_noting_unset(serde, value))
             serde.deserialize(content)
         except (ValueError, TypeError) as error:
             raise InvalidValue(f"the value of the event {self} is not {type_name(serde)}: {error}") from error

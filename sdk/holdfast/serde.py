@@ -46,7 +46,7 @@ from holdfast._values.pydantic_serde import (
 )
 from holdfast._values.reading import read_with_note
 from holdfast._values.subclasses import check_own_fields, holds_subclass
-from holdfast._values.unset_fields import MARK, read_with_unset
+from holdfast._values.unset_fields import MARK, read_with_unset, with_unset_noted
 from holdfast.errors import InvalidValue
 from holdfast_proto.values.notes import BASE64_MARK, NOTE_ENDINGS
 
@@ -288,7 +288,7 @@ class _OwnClassSerde(JsonSerde[Any]):
     def _noted(self, value: Any, data: bytes) -> bytes:
         if MODE.get().refuses_losses:
             check_own_fields(value, serde_if_any, write_part)
-        data = noted(value, _marked(value, data))
+        data = with_unset_noted(noted(value, _marked(value, data)), value)
         if not self._is_message:
             return with_layout(data, value)
         return remarked(data, Remarks(has_subclass=True)) if holds_subclass(value) else data

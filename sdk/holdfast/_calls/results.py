@@ -20,6 +20,7 @@ from holdfast._values.layouts import may_have_layout, with_layout
 from holdfast._values.mode import MODE
 from holdfast._values.notes import Remarks, for_reader, remarked, remarks_in, trailer_with
 from holdfast._values.placeholder import Placeholder
+from holdfast._values.unset_fields import with_unset_noted
 from holdfast.errors import InvalidValue
 from holdfast.serde import Serde
 from holdfast_proto.values.declarations import Declaration, parse_declaration
@@ -56,6 +57,8 @@ def declared_result(serde: Serde[Any], value: Any, content: bytes) -> bytes:
     if not (content.startswith(_STARTS) and hasattr(serde, "reads_models") and MODE.get().uses_notes):
         return content  # Only a JSON serde reads notes.
     declaration, trailer, has_layouts = _own(serde)
+    if getattr(serde, "reads_models", False):
+        content = with_unset_noted(content, value)
     if has_layouts:
         content = with_layout(content, value, serde)
     if not declaration:

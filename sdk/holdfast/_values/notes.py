@@ -52,6 +52,15 @@ _ByKey = str | tuple[tuple[str, str], ...]
 """What all keys of a dict have in common, or else the text of each key with what it has."""
 
 
+class Unset(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """The fields that were not set in a JSON object's model, and in the models among its members."""
+
+    names: tuple[str, ...] = ()
+    usual: Unset | None = None
+    others: tuple[tuple[str, Unset | None], ...] = ()
+    """By their names in JSON or their positions, the members for which the usual is not true."""
+
+
 class Remarks(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """What a Python writer says about a whole value."""
 
@@ -69,6 +78,8 @@ class Remarks(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Why this null stands in for a task's result; see `lost_results`."""
     declaration: str = ""
     """The classes of a handler's result; see `_calls.results`."""
+    unset: Unset | None = None
+    """The fields of its pydantic models that were not set; see `unset_fields`."""
 
 
 class _Members(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -133,8 +144,9 @@ def member_with_note(body: bytes, name: str, member: bytes) -> bytes:
     if not body.endswith(NOTE_ENDINGS) or not isinstance(note := _note_in(body), _Members):
         return member
     own = dict(note.others).get(name, note.usual)
-    if note.remarks is not None and note.remarks.has_subclass:
-        own = _with_remarks(own, Remarks(has_subclass=True))
+    if (whole := note.remarks) is not None and (whole.has_subclass or whole.unset):
+        unset = whole.unset and dict(whole.unset.others).get(name, whole.unset.usual)
+        own = _with_remarks(own, Remarks(has_subclass=whole.has_subclass, unset=unset))
     return member if own is None else _with(member, own)
 
 

@@ -13,6 +13,7 @@ from holdfast._values.notes import Remarks, remarked, restored
 from holdfast._values.placeholder import Placeholder
 from holdfast._values.subclasses import check_read_subclasses
 from holdfast._values.unions import choices_of
+from holdfast._values.unset_fields import apply_unset
 
 LOSS_CHARACTERS_MAX = 400
 """A note takes eight bytes for each of its own, and a loss may quote a key of any length."""
@@ -42,6 +43,8 @@ def read_with_note(reader: Any, value: Any, data: bytes) -> Any:
         return msgspec.json.decode(data)
     if remarks.layout and not has_same_layout(remarks.layout, reader):
         check_layout(remarks.layout, value, data, reader)
+    if remarks.unset is not None and reader.reads_models:
+        apply_unset(remarks.unset, value, data)
     if remarks.has_subclass:
         check_read_subclasses(reader, value, data)
     return value

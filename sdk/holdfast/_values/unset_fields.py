@@ -5,18 +5,20 @@ A partial update relies on that: otherwise it overwrites data with defaults. Suc
     {"email": "ada@example.com", "is_active": true, "$defaulted": ["is_active"]}
 
 Leaving them out instead would give a replay another value after a release has changed a default. Only arguments and the
-results of steps get the member, because any other value may have a reader that takes its JSON as it is.
+results of steps get the member. Any other value may have a reader that takes its JSON as it is, so it gets a remark.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import msgspec
 
 from holdfast._values.changes import SCALARS, cached_by_class, field_names
 from holdfast._values.mode import MODE
+from holdfast._values.notes import Remarks, Unset, remarked
 from holdfast._values.parts import parts_of
 from holdfast._values.sets import amended
 from holdfast.errors import InvalidValue
@@ -37,6 +39,53 @@ def serialize_with_unset(serde: Any, value: Any) -> bytes:
     if getattr(serde, "reads_models", False) and _has_unset(value, data) and MODE.get().writes_unset_fields:
         return msgspec.json.encode(amended(value, _decode(data), _name_unset)) + trailer_of(data)
     return data
+
+
+def with_unset_noted(data: bytes, value: Any) -> bytes:
+    """Return ``data``, the JSON of ``value``, with a remark if its models have fields that were not set."""
+    if not (MODE.get().uses_notes and _has_unset(value, data)):
+        return data
+    try:
+        plain = _decode(data)
+    except msgspec.DecodeError:  # A model may write the constant NaN, which only pydantic reads.
+        return data
+    unset = _unset_in(amended(value, plain, _name_unset_unless_loaded))
+    return data if unset is None else remarked(data, Remarks(unset=unset))
+
+
+def serialize_noting_unset(serde: Any, value: Any) -> bytes:
+    """Like ``serde.serialize``, for a value that is neither an argument nor the result of a step."""
+    data: bytes = serde.serialize(value)
+    return with_unset_noted(data, value) if getattr(serde, "reads_models", False) else data
+
+
+def apply_unset(unset: Unset, value: Any, data: bytes) -> None:
+    """Apply a remark to the models in ``value``, which was just read from ``data``."""
+    _add_names(unset, plain := _decode(data))
+    amended(value, plain, _mark_unset)
+
+
+def _unset_in(marked: Any) -> Unset | None:
+    names: list[str] = marked.pop(DEFAULTED, []) if marked.__class__ is dict else []
+    inner = {name: _unset_in(member) for name, member in _containers_in(marked)}
+    if not any(inner.values()):
+        return Unset(tuple(names)) if names else None
+    [(usual, _)] = Counter(inner.values()).most_common(1)
+    return Unset(tuple(names), usual, tuple(pair for pair in inner.items() if pair[1] != usual))
+
+
+def _add_names(unset: Unset, plain: Any) -> None:
+    others = dict(unset.others)
+    for name, member in _containers_in(plain) if unset.usual or others else ():
+        if (own := others.get(name, unset.usual)) is not None:
+            _add_names(own, member)
+    if unset.names and plain.__class__ is dict:
+        plain[DEFAULTED] = list(unset.names)
+
+
+def _containers_in(plain: Any) -> Iterator[tuple[str, Any]]:
+    members: Any = plain.items() if plain.__class__ is dict else enumerate(plain) if plain.__class__ is list else ()
+    return ((str(name), member) for name, member in members if member.__class__ in (dict, list))
 
 
 def _has_unset(value: Any, data: bytes) -> bool:
@@ -114,6 +163,12 @@ def _unset(value: Any) -> list[str]:
 
 def _name_unset(value: Any, plain: Any) -> Any:
     return {**plain, DEFAULTED: names} if plain.__class__ is dict and (names := _unset(value)) else plain
+
+
+def _name_unset_unless_loaded(value: Any, plain: Any) -> Any:
+    """SQLModel counts no field of a row from its database as set, although none of them is a default."""
+    is_loaded = getattr(getattr(value, "_sa_instance_state", None), "has_identity", False)
+    return plain if is_loaded else _name_unset(value, plain)
 
 
 def _mark_unset(value: Any, plain: Any) -> Any:

@@ -16,6 +16,7 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 from sqlmodel import Session, create_engine, select
 
 from holdfast import Context, InvalidValue, TerminalError, Workflow, WorkflowContext
+from holdfast._values.unset_fields import serialize_noting_unset
 from holdfast.serde import serde_for
 from holdfast.testing import Engine
 from holdfast_proto.names.identifiers import PATH_HEADER
@@ -57,6 +58,12 @@ def load(database, kind, *options):
 
 def round_trip(declared, value):
     return serde_for(declared).deserialize(serde_for(declared).serialize(value))
+
+
+def test_no_field_of_a_loaded_row_counts_as_unset(database):
+    serde = serde_for(Customer)
+    read = serde.deserialize(serialize_noting_unset(serde, load(database, Customer)))
+    assert read.model_dump(exclude_unset=True) == read.model_dump()
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,10 @@ import pydantic
 import pytest
 
 from holdfast import Context, Service
-from holdfast._values.unset_fields import serialize_with_unset
+from holdfast._values.unset_fields import serialize_noting_unset, serialize_with_unset
 from holdfast.serde import serde_for
 from holdfast.testing import Engine
+from tests.sdk.values.places import PLACES, arrivals
 
 
 class Address(pydantic.BaseModel):
@@ -47,9 +48,37 @@ GIVEN = {"name": None, "address": {"postal_code": "1010"}}
         (Batch, Batch(patches=[PATCH]), lambda read: read.patches[0]),
     ],
 )
-def test_unset_fields_stay_unset(declared, value, find):
-    serde = serde_for(declared)
-    assert find(serde.deserialize(serialize_with_unset(serde, value))).model_dump(exclude_unset=True) == GIVEN
+async def test_unset_fields_stay_unset_in_every_place(declared, value, find):
+    seen = await arrivals(declared, value)
+    dumps = {place: find(read).model_dump(exclude_unset=True) for place, read in seen.items()}
+    assert (len(dumps), dumps) == (PLACES, dict.fromkeys(seen, GIVEN))
+
+
+async def test_unset_fields_stay_unset_in_a_call_by_name_and_other_readers_get_plain_json():
+    users = Service("users")
+
+    @users.handler
+    async def change(ctx: Context, first: Patch, second: Patch, whole: dict) -> list[dict]:
+        return [first.model_dump(exclude_unset=True), second.model_dump(exclude_unset=True), whole]
+
+    async with Engine([users]) as engine:
+        body = {"first": PATCH, "second": Patch(is_active=False), "whole": Address()}
+        got = await engine.call_by_name("users", "change", body)
+    assert got == [GIVEN, {"is_active": False}, {"street": "", "zip": ""}]
+
+
+def test_a_model_that_writes_nan_gets_no_remark():
+    class Mean(pydantic.BaseModel, ser_json_inf_nan="constants"):
+        value: float
+        count: int = 0
+
+    assert serialize_noting_unset(serde_for(Mean), Mean(value=float("nan"))) == b'{"value":NaN,"count":0}'
+
+
+def test_the_remark_does_not_grow_with_uniform_members():
+    serde = serde_for(dict[str, Patch])
+    values = [dict.fromkeys(map(str, range(count)), PATCH) for count in (2, 200)]
+    assert len({len(serialize_noting_unset(serde, each)) - len(serde.serialize(each)) for each in values}) == 1
 
 
 class Customer(pydantic.BaseModel):

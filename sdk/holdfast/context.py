@@ -266,9 +266,7 @@ class StepOptions(ExecutionOptions, total=False):
     type: Any
     """The result type or a `Serde`, for functions without a return type hint.
 
-    It also serves where the hint leaves the type open. For example, LangChain's
-    ``with_structured_output(Invoice).invoke`` is annotated with a type variable, so as a step it returns a dict, with a
-    warning. LangChain's messages, such as ``AIMessage``, keep their classes anyway.
+    It also serves where the hint leaves the type open, as ``Any`` or a bare ``dict`` does.
     """
     identity: Any
     """Plain data that tells this step from others with its name, such as an order's id. A replay that reaches this

@@ -17,6 +17,7 @@ A declaration consists of parts with semicolons between them::
     &2            the number of sets in the types, which the digest does not tell from lists
     /Card,Voucher each union of several classes
     <Gold,Card    each of its members that is a subclass of another
+    >text         the form in which the sender reads the result, if its type has only text or only bytes
     ?             the marks `ANSWERED`, `FOR_ANY_READER` and `UNLISTED_FIELDS`
 
 A message has a declaration for each of its classes, whose name is the shape, with `NEXT_CLASS` between them.
@@ -47,6 +48,8 @@ FOR_ANY_READER = ";~"
 """The input was not written for its handler, whose classes may be narrower on purpose, as those of a subscriber."""
 UNLISTED_FIELDS = ";*"
 """The classes have too many fields to list, so every member counts as a field without a default."""
+RESULT_AS_TEXT, RESULT_AS_BYTES, RESULT_AS_BASE64 = ";>text", ";>bytes", ";>bytes64"
+"""The forms of a result. The last begins with the second, so that one search finds both."""
 NEXT_CLASS = ";|"
 CLASSES_KEYWORD = "x-classes"
 """In the schema of a wait for a message: the `releases_of` the classes that it reads."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable, Coroutine
+from functools import wraps
 from types import FrameType
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
@@ -27,11 +28,13 @@ _unraised: WeakKeyDictionary[Any, InvalidValue] = WeakKeyDictionary()
 """By the coroutine of a client's task, for the thread that may be waiting for it."""
 
 
-def checked(decode: wire.Decode[Any], serde: Serde[Any]) -> wire.Decode[Any]:
-    """Return the decoder for the future that a handler is about to get."""
-    if serde.__class__ is not UndeclaredResult or not _is_used(is_future=True):
+def checked(decode: wire.Decode[Any], serde: Serde[Any], *, is_by_name: bool = False) -> wire.Decode[Any]:
+    """Return the decoder for the future that a handler is about to get. A name or an id may be that of any task."""
+    may_be_lost = serde.__class__ is UndeclaredResult or (is_by_name and hasattr(serde, "reads_models"))
+    if not (may_be_lost and _is_used(is_future=True)):
         return decode
 
+    @wraps(decode)
     def decode_or_raise(notification: pb.Notification) -> Any:
         if reason := missing_in(notification.value.content):
             raise _lost(reason)
@@ -68,5 +71,5 @@ def _is_used(is_future: bool) -> bool:
 def _lost(reason: str) -> InvalidValue:
     return InvalidValue(
         f"{reason}. This caller uses that result. Annotate the task with `-> None` to get None, or let it return a "
-        "value of a type that it declares"
+        "value of a type that it declares. A caller by name or by id gets None with `type=None`"
     )

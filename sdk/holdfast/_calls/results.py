@@ -13,10 +13,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from holdfast._calls.declaration import classes_read_by, declaration_of_result
 from holdfast._calls.other_classes import confused_member
+from holdfast._calls.result_forms import other_form
 from holdfast._values.changes import cached_by_class
 from holdfast._values.coercions import lossy_conversion
 from holdfast._values.fields import has_only_added_or_removed, is_written_as, replacements
-from holdfast._values.layouts import may_have_layout, with_layout
+from holdfast._values.layouts import field_with_decoded_text, may_have_layout, with_layout
 from holdfast._values.mode import MODE
 from holdfast._values.notes import Remarks, for_reader, remarked, remarks_in, trailer_with
 from holdfast._values.placeholder import Placeholder
@@ -68,9 +69,14 @@ def declared_result(serde: Serde[Any], value: Any, content: bytes) -> bytes:
     return remarked(content, Remarks(declaration=declaration))
 
 
-def read_result(serde: Serde[Any], content: bytes, read: Callable[[bytes], T]) -> T:
-    """Apply ``read``, which reads as ``serde`` does, to a result. Raises MisreadResult, and what ``read`` raises."""
-    if not (content.endswith(NOTE_ENDINGS) and hasattr(serde, "reads_models") and MODE.get().uses_notes):
+def read_result(serde: Serde[Any], content: bytes, read: Callable[[bytes], T], called_as: str = "") -> T:
+    """Apply ``read``, which reads as ``serde`` does, to a result. Raises MisreadResult, and what ``read`` raises.
+
+    ``called_as`` is the declaration of the call, if other code may have made it."""
+    is_noted = content.endswith(NOTE_ENDINGS)
+    if (is_noted or called_as) and (problem := other_form(serde, content, called_as)):
+        raise MisreadResult(problem)
+    if not (is_noted and hasattr(serde, "reads_models") and MODE.get().uses_notes):
         return read(for_reader(serde, content))
     declaration, trailer, _ = _own(serde)
     if declaration and content.endswith(trailer) and (bare := content[: -len(trailer)]).endswith(_ENDS):
@@ -93,7 +99,11 @@ def _has_class_of(sender: Declaration, serde: Serde[Any]) -> bool:
 
 
 def _loss(sender: Declaration, own: Declaration, serde: Serde[Any], content: bytes, value: Any) -> str | None:
-    if type(value) is Placeholder or is_written_as(value, content):
+    if type(value) is Placeholder:
+        return None
+    if name := field_with_decoded_text(content, value):
+        return f"this version would read the text in the field `{name[:80]}` as bytes"
+    if is_written_as(value, content):
         return None
     if problem := confused_member(sender, own, content, value):
         return problem

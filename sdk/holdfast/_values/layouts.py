@@ -88,6 +88,19 @@ def has_read_text_as_bytes(data: bytes, value: Any, title: str, name: str) -> bo
     )
 
 
+def field_with_decoded_text(data: bytes, value: Any) -> str | None:
+    """Return a field in ``value`` that has bytes from ``data``, whose writer notes all of its own and had none there.
+
+    Only the field's name counts, since its class may have been renamed."""
+    written = parse_declaration(SEPARATOR + remarks_in(data).layout)
+    known = {name for _, name in written.with_bytes | written.spelled}
+    for kind, objects in _objects(value, are_all_needed=False):
+        for name in _layout_of(kind)[2]:
+            if name not in known and f'"{name}":'.encode() in data and _has_content(_column(objects, name)):
+                return name
+    return None
+
+
 def _has_content(members: Iterable[Any]) -> bool:
     return holds_bytes([each for each in members if each])
 

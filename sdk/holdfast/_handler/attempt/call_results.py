@@ -15,9 +15,11 @@ from holdfast_proto import protocol_pb2 as pb
 
 
 def result_decoder(
-    journal: Journal, number: int, serde: Serde[Any], what: str, *, may_be_missing: bool = False
+    journal: Journal, number: int, serde: Serde[Any], what: str, called_as: str = "", *, may_be_missing: bool = False
 ) -> wire.Decode[Any]:
-    """Return the decoder for the completion ``number``. If it ``may_be_missing``, it yields None for no value."""
+    """Return the decoder for the completion ``number``. If it ``may_be_missing``, it yields None for no value.
+
+    ``called_as`` is as for `read_result`."""
     reader = stable(journal, "result", number, serde)
 
     def read(content: bytes) -> Any:
@@ -28,7 +30,7 @@ def result_decoder(
             return None
         content = notification.value.content
         try:
-            return read_result(serde, content, read)
+            return read_result(serde, content, read, called_as)
         except MisreadResult as error:
             way_out = "It waits for a release of this caller that has the callee's type"
             raise must_wait(journal, ForeignValue(f"{what} {error.problem}. {way_out}", error.quoting)) from None

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from functools import partial
 from typing import Any
 
 import pytest
@@ -73,8 +74,36 @@ async def test_a_handler_that_uses_the_result_pauses_until_the_task_is_annotated
     assert (runs, repeats) == ([1], [])
 
 
+async def by_name(ctx, task, kind):
+    return [await ctx.call_by_name("jobs", "load", type=kind)]
+
+
+async def by_id(ctx, task, kind):
+    return [await ctx.attach(await ctx.send(task).invocation_id, kind)]
+
+
+async def as_output(ctx, task, kind):
+    await (call := ctx.call(task, idempotency_key="k"))
+    return [await ctx.output(await call.invocation_id, kind)]
+
+
+@pytest.mark.parametrize("caller", [by_name, by_id, as_output])
+async def test_a_handler_that_uses_the_result_by_name_pauses_until_it_asks_for_none(caller: Any) -> None:
+    jobs, _, runs = jobs_with(partial(caller, kind=Any))
+    async with Engine([jobs]) as engine:
+        with pytest.raises(HandlerFailed, match=LOST):
+            await engine.call_by_name("jobs", "calls")
+        await engine.advance("1d")
+        [paused] = [each async for each in engine.invocations(status="paused")]
+        await engine.deploy([jobs_with(partial(caller, kind=None))[0]], take_over=True)
+        await engine.resume(paused.id, on="latest")
+        assert await engine.attach(paused.id) == [None]
+    assert runs == [1]
+
+
 async def waits(ctx, task):
     await ctx.call(task)
+    await ctx.call_by_name("jobs", "load")
     await asyncio.gather(ctx.call(task), ctx.call(task))
     _ = await ctx.call(task)
     future = ctx.call(task)
@@ -84,6 +113,7 @@ async def waits(ctx, task):
 
 def waits_blocking(ctx, task):
     ctx.call(task).result()
+    ctx.call_by_name("jobs", "load").result()
     [each.result() for each in (ctx.call(task), ctx.call(task))]
     _ = ctx.call(task).result()
     future = ctx.call(task)
@@ -96,7 +126,7 @@ async def test_a_handler_can_wait_for_the_task(caller: Any) -> None:
     jobs, _, runs = jobs_with(caller)
     async with Engine([jobs]) as engine:
         assert await engine.call_by_name("jobs", "calls") is None
-    assert len(runs) == 6
+    assert len(runs) == 7
 
 
 async def test_a_client_can_wait_but_not_use_the_result() -> None:

@@ -51,6 +51,20 @@ CHANGES = {
     "retyped field": (zipped := model("Quote", zip=""), zipped(zip="01234"), model("Quote", zip=0), "`zip`"),
     "merged keys": (keyed := make_dataclass("Quote", [("by_id", dict[str, int])]), keyed({"1": 2, "01": 2}),
                     create_model("Quote", by_id=(dict[int, int], {})), "`by_id`"),
+    "text for bytes": (str, "abcd", bytes, "text, which this version would read as raw bytes"),
+    "text for optional bytes": (str | None, "abcd", bytes | None, "it is text"),
+    "bytes for optional text": (bytes | None, b"abc", str | None, "it is bytes in JSON"),
+    "optional bytes for bytes": (bytes | None, b"abc", bytes, "it is bytes in JSON"),
+    "texts for bytes": (dict[int, list[str]], {1: ["abcd"]}, dict[int, list[bytes]], "it is text"),
+    "text for bytes in a field": (scan := record("Quote", scan=""), scan("abcd"), record("Quote", scan=b""), "`scan`"),
+    "bytes for text in a field": (scan := record("Quote", scan=b""), scan(b"abc"), record("Quote", scan=""), "`scan`"),
+    "bytes beside an added field": (record("Quote", scan=b"", pages=0), record("Quote", scan=b"", pages=0)(b"abc"),
+                                    scan, scan(b"abc")),
+    "added field of bytes": (Old, Old(5), signed := record("Quote", cents=0, rebate=0, key=b"k"), signed(5)),
+    "no text for optional bytes": (str | None, None, bytes | None, None),
+    "bytes that spell a string": (bytes, b'"ok"', bytes, b'"ok"'),
+    "JSON as bytes": (list[str], ["a"], bytes, b'["a"]'),
+    "text for an optional one": (list[str], ["a"], list[str] | None, ["a"]),
     "renamed field at its default": (Renamed, Renamed(5), Old, Old(5)),
     "added field": (Wider, Wider(5, 3, "gift"), Old, Old(5, 3)),
     "removed field": (Old, Old(5, 3), Wider, Wider(5, 3)),
@@ -105,6 +119,45 @@ async def test_a_result_is_read_without_loss_or_not_at_all(written, value, kind,
             assert await sent.result() == repr(value)
         else:
             assert (await sent.result(), await engine.call(quote)) == (repr(wanted), wanted)
+
+
+def keeping(kind: Any, value: Any) -> tuple[Service, Any]:
+    """Return a release whose run sleeps after its call."""
+    shop, quote = callee(kind, value)
+
+    @shop.handler
+    async def buy(ctx: Context) -> str:
+        result = ctx.call(quote)
+        await ctx.sleep("1h")
+        return repr(await result)
+
+    return shop, buy
+
+
+@pytest.mark.parametrize(
+    ("old", "value", "new"), [(str, "abcd", bytes), (bytes, b'"abcd"', str), (bytes | None, b"abc", str | None)]
+)
+async def test_a_recorded_result_is_not_read_in_another_form(old, value, new):
+    shop, buy = keeping(old, value)
+    async with Engine([shop]) as engine:
+        sent = await engine.send(buy)
+        await engine.advance(5)
+        await engine.deploy([keeping(new, None)[0]], take_over=True)
+        await engine.advance("1h")
+        assert "which this version would read as" in (await engine.status(sent.id)).last_failure
+        await engine.deploy([keeping(old, value)[0]], take_over=True)
+        assert await sent.result() == repr(value)
+
+
+async def test_only_a_sender_that_expects_another_form_is_stopped():
+    (prices, quote), stub = callee(str, "abcd"), callee(bytes)[1]
+    async with Engine([prices]) as engine:
+        assert await engine.call_by_name("prices", "quote", type=bytes) == b'"abcd"'
+        assert await engine.attach((await engine.send(quote)).id, bytes) == b'"abcd"'
+        sent = await engine.send(stub)
+        assert await engine.attach(sent.id, str) == "abcd"
+        with pytest.raises(InvalidValue, match="it is text"):
+            await sent.result()
 
 
 def typed_dict(*keys: str, total: bool = True) -> Any:

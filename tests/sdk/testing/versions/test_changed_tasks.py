@@ -397,9 +397,8 @@ def test_a_declaration_ignores_documentation_and_defaults_but_not_constraints():
 
 def test_declarations_are_the_same_on_each_supported_python_and_pydantic():
     _, task, _ = release("data: bytes, job: Export, kind: Kind | None = None")
-    assert (
-        task.definition.declaration == "data,job,kind;49a8e5a3;data=base64;job=record;+;,kind=null;:Export;.month;.user"
-    )
+    wanted = "data,job,kind;49a8e5a3;data=base64;job=record;+;,kind=null;:Export;.month;.user;>text"
+    assert task.definition.declaration == wanted
     assert declaration(evaluate("Order", MODEL)) == "*value;afea7550;value=record"
 
 

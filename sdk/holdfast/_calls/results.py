@@ -101,7 +101,7 @@ def _has_class_of(sender: Declaration, serde: Serde[Any]) -> bool:
 def _loss(sender: Declaration, own: Declaration, serde: Serde[Any], content: bytes, value: Any) -> str | None:
     if type(value) is Placeholder:
         return None
-    if name := field_with_decoded_text(content, value):
+    if name := field_with_decoded_text(content, value, sender):
         return f"this version would read the text in the field `{name[:80]}` as bytes"
     if is_written_as(value, content):
         return None

@@ -21,7 +21,14 @@ from holdfast._values.parts import container_of
 from holdfast._values.spelled_bytes import has_same_forms, misread_bytes, spelled_fields, spelled_in_model
 from holdfast._values.type_names import title_of
 from holdfast.errors import InvalidValue
-from holdfast_proto.values.declarations import SEPARATOR, array_parts, detail_parts, parse_declaration, spelled_parts
+from holdfast_proto.values.declarations import (
+    SEPARATOR,
+    Declaration,
+    array_parts,
+    detail_parts,
+    parse_declaration,
+    spelled_parts,
+)
 
 _class_of = attrgetter("__class__")
 
@@ -88,12 +95,11 @@ def has_read_text_as_bytes(data: bytes, value: Any, title: str, name: str) -> bo
     )
 
 
-def field_with_decoded_text(data: bytes, value: Any) -> str | None:
-    """Return a field in ``value`` that has bytes from ``data``, whose writer notes all of its own and had none there.
+def field_with_decoded_text(data: bytes, value: Any, written: Declaration) -> str | None:
+    """Return a field in ``value`` that has bytes from ``data``, although the writer has declared none there.
 
     Only the field's name counts, since its class may have been renamed."""
-    written = parse_declaration(SEPARATOR + remarks_in(data).layout)
-    known = {name for _, name in written.with_bytes | written.spelled}
+    known = {name for _, name in written.with_bytes}
     for kind, objects in _objects(value, are_all_needed=False):
         for name in _layout_of(kind)[2]:
             if name not in known and f'"{name}":'.encode() in data and _has_content(_column(objects, name)):

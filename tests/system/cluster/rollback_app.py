@@ -145,6 +145,32 @@ async def bounce(ctx: Context) -> None:
     raise TerminalError("no such address")
 
 
+@jobs.handler
+async def count(ctx: Context, items: dict[str, int]) -> int:
+    return len(items)
+
+
+@jobs.task
+def flaky(key: str) -> None:
+    """Fail the first time."""
+    if step_attempt() == 1:
+        raise ConnectionError(key)
+
+
+@notices.handler
+async def repeat(ctx: WorkflowSharedContext) -> list[int]:
+    """Return the codes of a repeat with an equal input, of one with another, and of a job that raises."""
+    keyed, codes = ctx.options(idempotency_key=ctx.key), []
+    await keyed.call(count, {"a": 1, "b": 2})
+    for call in (keyed.call(count, {"b": 2, "a": 1}), keyed.call(count, {"a": 2}), ctx.call(flaky, ctx.key)):
+        try:
+            await call
+            codes.append(200)
+        except TerminalError as error:
+            codes.append(error.code)
+    return codes
+
+
 @notices.main
 async def notify(ctx: WorkflowContext) -> list[int]:
     """Drop a start, and give a promise a value whose copies exceed one page. Each order would be too slow with this."""

@@ -64,9 +64,11 @@ def test_a_cluster_under_load_goes_forward_back_and_forward_and_finishes(tmp_pat
         assert all(name in refused_finish(cluster, 0) for name in ("node-2", "node-3"))
     assert "node-2, node-3" in refused_finish(cluster, 2)
     assert shop.request("/notices/mixed/notify") == [1_500_000] * 3
+    assert shop.request("/notices/mixed/repeat") == [200, 200, 200]
     roll(CURRENT, [1, 2])
     shop.deploy("v2", CURRENT)
     first = upgrade_status(cluster, "reversible")
+    assert shop.request("/notices/upgraded/repeat") == [200, 200, 200]
     shop.leave_sleeping("upgraded")
     for key in (moving := ["moving-0", "moving-1"]):
         shop.begin(key)
@@ -92,6 +94,8 @@ def test_a_cluster_under_load_goes_forward_back_and_forward_and_finishes(tmp_pat
     shop.begin("finished-0")
     assert shop.end("finished-0") == {True}
     assert shop.request("/notices/finished/notify") == [1_500_000] * 3
+    for key in ("mixed", "upgraded", "finished"):
+        assert shop.request(f"/notices/{key}/repeat") == [200, 422, 500]
     assert "FinishUpgrade" in str(shop.ask("audit"))
     load.wait_for_progress()
     load.stop()

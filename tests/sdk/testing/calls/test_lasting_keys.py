@@ -9,7 +9,16 @@ from typing import Any
 import pydantic
 import pytest
 
-from holdfast import Context, Event, IngressError, Service, TerminalError, Workflow, WorkflowContext
+from holdfast import (
+    Context,
+    Event,
+    IngressError,
+    Service,
+    TerminalError,
+    Workflow,
+    WorkflowContext,
+    WorkflowSharedContext,
+)
 from holdfast.testing import Engine
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.operations.failed_work import DropFailures
@@ -113,6 +122,23 @@ async def test_keys_last_30_days_and_journals_one() -> None:
         await engine.advance("2d")
         await request_both()
         assert bank.paid == [1, 2, 1, 2]
+
+
+async def test_a_workflow_answers_queries_for_30_days() -> None:
+    signup = Workflow("signup")
+
+    @signup.main
+    async def run(ctx: WorkflowContext) -> None:
+        ctx.set("stage", "done")
+
+    @signup.handler
+    async def stage(ctx: WorkflowSharedContext) -> str:
+        return await ctx.get("stage", str, "unknown")
+
+    async with Engine([signup]) as engine:
+        await engine.call(run["ada"])
+        await engine.advance("29d")
+        assert await engine.call(stage["ada"]) == "done"
 
 
 async def test_an_event_and_its_idempotency_key_last_30_days() -> None:

@@ -201,6 +201,23 @@ async def test_the_step_of_an_interceptor_keeps_its_retries(jobs):
     assert (await status_of(jobs, Mailer().task_of(jobs), interceptors=[Audited()]), audit.mails) == ("succeeded", 2)
 
 
+@pytest.mark.parametrize(
+    ("retry", "key", "jobs_sent"), [(None, None, 1), (RetryPolicy(), None, 2), (RetryPolicy(), "k", 1)]
+)
+async def test_only_a_retry_that_was_asked_for_repeats_a_send_without_a_key(jobs, retry, key, jobs_sent):
+    """The second send may be needed: each execution may have changed what the other job reads."""
+    importer, indexer = Mailer(OSError()), Mailer()
+    reindex = indexer.task_of(jobs)
+
+    @jobs.task(**{"retry": retry} if retry else {})
+    def import_rows() -> None:
+        reindex.options(idempotency_key=key).send()
+        importer.send()
+
+    await status_of(jobs, import_rows)
+    assert indexer.mails == jobs_sent
+
+
 async def test_a_crash_repeats_a_job(jobs):
     mailer = Mailer()
     assert (await status_of(jobs, mailer.task_of(jobs), crash_rate=1), mailer.mails) == ("succeeded", 2)

@@ -1087,7 +1087,10 @@ class HandlerSettings(_message.Message):
     HANDLER_FIELD_NUMBER: _builtins.int
     OVERRIDES_FIELD_NUMBER: _builtins.int
     IN_FORCE_FIELD_NUMBER: _builtins.int
+    FAILS_AT_FIRST_EXCEPTION_FIELD_NUMBER: _builtins.int
     handler: _builtins.str
+    fails_at_first_exception: _builtins.bool
+    """It is a task for which nobody has asked for retries. Its attempts apply only to crashes and RetryableError."""
     @_builtins.property
     def overrides(self) -> _endpoint_pb2.Options:
         """The options that operators have set for this handler."""
@@ -1102,10 +1105,11 @@ class HandlerSettings(_message.Message):
         handler: _builtins.str = ...,
         overrides: _endpoint_pb2.Options | None = ...,
         in_force: _endpoint_pb2.Options | None = ...,
+        fails_at_first_exception: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["in_force", b"in_force", "overrides", b"overrides"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handler", b"handler", "in_force", b"in_force", "overrides", b"overrides"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fails_at_first_exception", b"fails_at_first_exception", "handler", b"handler", "in_force", b"in_force", "overrides", b"overrides"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -140,6 +140,7 @@ class DiscoverResponse(_message.Message):
     SERVICES_FIELD_NUMBER: _builtins.int
     HAS_CODEC_FIELD_NUMBER: _builtins.int
     TYPES_FIELD_NUMBER: _builtins.int
+    UNRETRIED_TASKS_FIELD_NUMBER: _builtins.int
     min_protocol_version: _builtins.int
     """of holdfast.protocol: 6"""
     max_protocol_version: _builtins.int
@@ -151,6 +152,10 @@ class DiscoverResponse(_message.Message):
     """as RegisterRequest.types in worker.proto, where a worker declares them"""
     @_builtins.property
     def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceManifest]: ...
+    @_builtins.property
+    def unretried_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """"service/task" for each task without a retry policy in its code"""
+
     def __init__(
         self,
         *,
@@ -160,10 +165,11 @@ class DiscoverResponse(_message.Message):
         services: _abc.Iterable[Global___ServiceManifest] | None = ...,
         has_codec: _builtins.bool = ...,
         types: _builtins.str = ...,
+        unretried_tasks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_codec", b"has_codec", "max_protocol_version", b"max_protocol_version", "min_protocol_version", b"min_protocol_version", "sdk", b"sdk", "services", b"services", "types", b"types"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_codec", b"has_codec", "max_protocol_version", b"max_protocol_version", "min_protocol_version", b"min_protocol_version", "sdk", b"sdk", "services", b"services", "types", b"types", "unretried_tasks", b"unretried_tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,7 @@ from holdfast_partition_processor.catalog.schedule_options import (
     collision_message,
     replace_declared_schedules,
 )
+from holdfast_partition_processor.catalog.unretried_tasks import with_unretried_tasks
 from holdfast_partition_processor.model.command import Deployment, HttpEndpoint, ScheduleSpec, Service
 from holdfast_partition_processor.model.features.schedule import recurrence_of
 from holdfast_proto.features.flow import BadFlow
@@ -77,6 +78,10 @@ class Manifest(Protocol):
     @property
     def types(self) -> str:
         """The record types that the app's code names. A worker declares them in its registration instead."""
+
+    @property
+    def unretried_tasks(self) -> frozenset[str]:
+        """The paths, without a namespace, of the tasks that have no retry policy."""
 
 
 class RegistrationOutcome(Enum):
@@ -156,8 +161,13 @@ def plan_registration(
         history = field_history(catalog.deployments.values(), _predecessors(catalog, planned), planned, now_ms)
         planned = replace(planned, metadata=tuple(dict((*metadata, *history)).items()))
     outcome = RegistrationOutcome.CREATED if known is None else RegistrationOutcome.OVERWRITTEN
-    numbered = number_revisions(with_codec_mark(planned, manifest.has_codec), catalog.deployments.values())
+    numbered = number_revisions(with_marks(planned, manifest), catalog.deployments.values())
     return Registration(outcome, numbered, tuple(describe_changes(catalog, known, numbered)))
+
+
+def with_marks(deployment: Deployment, manifest: Manifest) -> Deployment:
+    """Return the deployment with what its app may change without becoming another version."""
+    return with_unretried_tasks(with_codec_mark(deployment, manifest.has_codec), manifest.unretried_tasks)
 
 
 def _predecessors(catalog: Catalog, planned: Deployment) -> list[Deployment]:
@@ -192,7 +202,7 @@ def plan_move(
             "continue. Register it as another deployment, or use force"
         )
     planned = replace(
-        with_codec_mark(moved, manifest.has_codec),
+        with_marks(moved, manifest),
         address=address,
         sdk=manifest.sdk,
         min_protocol_version=manifest.min_protocol_version,

@@ -103,6 +103,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """The HTTP settings of the endpoint; None if it uses gRPC sessions."""
     has_codec: bool = False
     types: str = ""
+    unretried_tasks: frozenset[str] = frozenset()
 
 
 async def discover(
@@ -185,7 +186,9 @@ def validate(response: ep.DiscoverResponse, http: HttpEndpoint | None = None) ->
     _check_unique("services", (service.name for service in services))
     if len(response.types) > TYPES_CHARACTERS_MAX:
         raise DiscoveryError(f"types has more than {TYPES_CHARACTERS_MAX} characters")
-    return Manifest(response.sdk[:SDK_CHARACTERS_MAX], low, high, services, http, response.has_codec, response.types)
+    paths = {f"{service.name}/{handler.name}" for service in services for handler in service.handlers}
+    sdk, unretried = response.sdk[:SDK_CHARACTERS_MAX], frozenset(paths.intersection(response.unretried_tasks))
+    return Manifest(sdk, low, high, services, http, response.has_codec, response.types, unretried)
 
 
 def in_namespace(namespace: str, manifest: registration.Manifest) -> Manifest:
@@ -201,7 +204,8 @@ def in_namespace(namespace: str, manifest: registration.Manifest) -> Manifest:
 
     services = tuple(map(stored, manifest.services))
     low, high = manifest.min_protocol_version, manifest.max_protocol_version
-    return Manifest(manifest.sdk, low, high, services, manifest.http, manifest.has_codec, manifest.types)
+    marks = manifest.has_codec, manifest.types, manifest.unretried_tasks
+    return Manifest(manifest.sdk, low, high, services, manifest.http, *marks)
 
 
 def _service(manifest: ep.ServiceManifest) -> Service:

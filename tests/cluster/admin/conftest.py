@@ -176,6 +176,7 @@ class FakeManifest:
     max_protocol_version: int = 6
     http: HttpEndpoint | None = None
     has_codec: bool = False
+    unretried_tasks: frozenset[str] = frozenset()
     types: str = ""
 
 

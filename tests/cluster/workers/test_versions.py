@@ -1,6 +1,7 @@
 """Workers of a real node: their versions, draining, and invocations that are left without a worker."""
 
 import asyncio
+import json
 import logging
 import os
 import re
@@ -345,3 +346,22 @@ async def test_a_worker_outlives_a_restart_of_its_node_which_remembers_the_lates
     finally:
         node.process.kill()
     assert "Traceback" not in node.process.log.read_text()
+
+
+async def test_the_settings_show_one_attempt_until_somebody_asks_for_retries(node):
+    jobs = Service("shown-jobs")
+
+    @jobs.task
+    def plain() -> None: ...
+
+    @jobs.task(retry=RetryPolicy(initial_interval="1s"))
+    def retried() -> None: ...
+
+    async def attempts(*settings: str) -> dict[str, str]:
+        shown = json.loads(await command(node, "services", "configure", "--json", jobs.name, *settings))
+        return {each["handler"]: each["value"] for each in shown["effective"] if each["name"] == "retry_max_attempts"}
+
+    async with worker(node, "shown", jobs):
+        assert await attempts() == {"plain": "1", "retried": "70"}
+        assert await attempts("retry_max_attempts=70") == {"plain": "70", "retried": "70"}
+        assert await attempts("retry_max_attempts=") == {"plain": "1", "retried": "70"}

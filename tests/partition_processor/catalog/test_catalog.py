@@ -226,6 +226,7 @@ class FakeManifest:
     max_protocol_version: int = 6
     http: HttpEndpoint | None = None
     has_codec: bool = False
+    unretried_tasks: frozenset[str] = frozenset()
 
 
 def test_a_new_address_is_created_with_the_next_revision_of_each_service() -> None:

@@ -138,6 +138,7 @@ def test_a_release_does_not_restart_the_interval_of_a_schedule_that_starts_now(s
         sdk="",
         http=None,
         has_codec=False,
+        unretried_tasks=frozenset(),
         min_protocol_version=PROTOCOL_VERSION,
         max_protocol_version=PROTOCOL_VERSION,
     )
@@ -152,7 +153,8 @@ def test_a_worker_whose_sdk_tells_namesakes_apart_joins_the_version_of_one_that_
         handler = replace(service().handlers[0], input=c.PayloadRule(json_schema=json.dumps(schema)))
         protocols = {"min_protocol_version": PROTOCOL_VERSION, "max_protocol_version": PROTOCOL_VERSION}
         services = (replace(service(), handlers=(handler,)),)
-        return WorkerOffer("v1", SimpleNamespace(sdk="", http=None, has_codec=False, services=services, **protocols))
+        marks = {"has_codec": False, "unretried_tasks": frozenset()}
+        return WorkerOffer("v1", SimpleNamespace(sdk="", http=None, services=services, **marks, **protocols))
 
     row = plan_version(Catalog.of([]), offer("Order", Order="Order"), "1", 1).deployment
     catalog = Catalog.of([replace(row, revisions=(1,))])
@@ -305,6 +307,7 @@ def release(rows, number, at_ms, *fields, title="Order"):
         sdk="holdfast-python/0",
         http=None,
         has_codec=False,
+        unretried_tasks=frozenset(),
         min_protocol_version=PROTOCOL_VERSION,
         max_protocol_version=PROTOCOL_VERSION,
         services=(replace(offered, handlers=(handler,)),),

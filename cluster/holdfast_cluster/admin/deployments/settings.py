@@ -78,7 +78,9 @@ def effective(service: admin_pb2.Service, handler: str) -> Iterator[EffectiveSet
             if requested != value:
                 source = f"the node's limit; {source} asks for {_format_value(field, requested)}"
             is_overridden = _is_set(settings.overrides, field) or _is_set(service.overrides, field)
-            yield EffectiveSetting(settings.handler, _name(field), _format_value(field, value), source, is_overridden)
+            if _is_single_attempt(settings, field):
+                source = f"the default for tasks; crashes and RetryableError get {value} attempts"
+            yield EffectiveSetting(settings.handler, _name(field), _in_force(settings, field), source, is_overridden)
 
 
 def changes(
@@ -88,12 +90,20 @@ def changes(
     for settings in service.settings:
         if handler and settings.handler != handler:
             continue
-        current = {field.name: _format_value(field, value) for field, value in settings.in_force.ListFields()}
+        current = {field.name: _in_force(settings, field) for field, _ in settings.in_force.ListFields()}
         for field, value in given.ListFields():
             yield settings.handler, _name(field), current.get(field.name, "nothing"), _format_value(field, value)
         for name in reset:
             field = given.DESCRIPTOR.fields_by_name[name]
             yield settings.handler, _name(field), current.get(name, "nothing"), "the value in the code"
+
+
+def _is_single_attempt(settings: admin_pb2.HandlerSettings, field: FieldDescriptor) -> bool:
+    return settings.fails_at_first_exception and field.name == "retry_max_attempts"
+
+
+def _in_force(settings: admin_pb2.HandlerSettings, field: FieldDescriptor) -> str:
+    return "1" if _is_single_attempt(settings, field) else _format_value(field, getattr(settings.in_force, field.name))
 
 
 def _name(field: FieldDescriptor) -> str:

@@ -261,6 +261,8 @@ LASTING_KEYS_FORMAT = 8
 """From this format on, keys last 30 days by default, may outlast their results, and late repeats are reported."""
 COMPARED_CALLS_FORMAT = 8
 """From this format on, inputs are compared by value, and a handler is refused a used key; see `used_keys`."""
+FAILING_JOBS_FORMAT = 8
+"""From this format on, a job begins under the rules by which an exception fails it; see `catalog.unretried_tasks`."""
 
 SDK_RULES_BY_FORMAT = {7: 5, 8: 6}
 """The newest rules under which an app may begin a journal, for each format that leaders write; see `Open.rules`."""

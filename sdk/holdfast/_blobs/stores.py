@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import secrets
-import sys
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Protocol
 
 from holdfast._blobs.file_names import file_name_for
 from holdfast_proto.names.scratch import SCRATCH, STORE_VARIABLE
+from holdfast_proto.system.disk_sync import sync_path
 from holdfast_proto.system.wall_clock import wall_clock_ms
 
 PIECE_BYTES = 4 * 1024 * 1024
@@ -93,7 +93,7 @@ class FolderStore:
                     return False
                 finally:  # The writer of an existing file may have died before it got here.
                     for directory in target.parents[: name.count("/") + 1 + self._is_default]:
-                        _sync(directory)
+                        sync_path(directory)
             finally:
                 incoming.unlink(missing_ok=True)
         return True
@@ -132,16 +132,6 @@ class FolderStore:
     def _check_root(self) -> None:
         if not self._is_default and not self._root.is_dir():
             raise OSError(f"the blob store {self.url} does not exist: create or mount it, or correct {STORE_VARIABLE}")
-
-
-def _sync(directory: Path) -> None:
-    if sys.platform == "win32":  # A directory can't be opened as a file there.
-        return
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class MemoryStore:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from holdfast._sdk_logger import SdkLogger
 from holdfast.codec import PLAINTEXT, Codec, CodecFailed, decode, encode
+from holdfast_proto.system.disk_sync import sync_path
 
 logger = SdkLogger()
 
@@ -23,7 +23,7 @@ class Notes:
         for directory in (path.parent, path):
             if not directory.is_dir():
                 directory.mkdir(mode=0o700)
-                _sync(directory.parent)
+                sync_path(directory.parent)
 
     def read_all(self) -> dict[str, bytes]:
         """Return the notes by name. One that a crash has cut off while it was written may be incomplete."""
@@ -41,19 +41,11 @@ class Notes:
 
     def sync(self, name: str) -> None:
         """Let a note survive a loss of power too."""
-        _sync(self._path / name)
-        _sync(self._path)
+        sync_path(self._path / name)
+        sync_path(self._path)
 
     def rename(self, name: str, new_name: str) -> None:
         (self._path / name).rename(self._path / new_name)
 
     def remove(self, name: str) -> None:
         (self._path / name).unlink(missing_ok=True)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
 from holdfast_proto.notation.quantity import format_size
+from holdfast_proto.system.disk_sync import sync_path
 
 FREE_BYTES_MIN = 512 * 1024 * 1024
 """Disk space that a backup leaves free, because a node's data may be on the same disk."""
@@ -162,15 +163,6 @@ def _make_directories(path: Path, below: Path) -> None:
         _make_directories(path.parent, below)
         path.mkdir(mode=0o700, exist_ok=True)
         sync_path(path.parent)
-
-
-def sync_path(path: Path) -> None:
-    """Make a file's content, or a directory's entries, durable."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def read_unlisted(read: Callable[[], T]) -> T | None:

@@ -86,6 +86,20 @@ def bound_rows(function: Any) -> list[Any]:
     return [each for each in values if _key_of(each) is not None]
 
 
+def row_content(value: Any) -> Sequence[object] | None:
+    """Return a row's key, or else its attributes that no default generates. Return None for any other value."""
+    if (key := _key_of(value)) is not None:
+        return key
+    kind = cast("Any", type(value))
+    if is_of(kind, "django.db.models", "Model"):
+        generated = {each.attname for each in value._meta.concrete_fields if _is_generated(each)}
+    elif is_row_class(kind):
+        generated = set[str]()  # SQLAlchemy applies its defaults only when it inserts the row.
+    else:
+        return None
+    return sorted(each for each in value.__dict__.items() if each[0] not in generated and not each[0].startswith("_"))
+
+
 def _digest(reduced: object) -> str:
     return blake2b(ascii(reduced).encode(), digest_size=_DIGEST_BYTES).hexdigest()
 

@@ -9,6 +9,7 @@
     ... with an identity    that identity in the step     database rows of the same tables
 
 A call is never keyed by its arguments unasked: a ``datetime.now()`` among them would make it commit twice.
+Calls that this table can't tell apart are compared further by `look_alikes`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     parameters: dict[str, Digests] | None = None  # Only of a direct call without an identity.
     identity: str = ""
     tables: list[str] = []  # Of the rows that a call with an identity gets.
+    contents: dict[str, str] = {}  # With `parameters`, the digests of what they leave out; see `look_alikes`.
+    telling: list[str] = []  # The parameters by whose contents alone its execution's calls have differed so far.
 
     @staticmethod
     def parse(text: str) -> Record:
@@ -49,6 +52,10 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.parameters is None or stored.parameters is None:
             return self.data == stored.data
         return self.values == stored.values
+
+    def other_contents(self, contents: Mapping[str, str]) -> set[str]:
+        """Return the parameters that are known to have another content there."""
+        return {name for name, own in self.contents.items() if contents.get(name, own) != own}
 
     @property
     def values(self) -> tuple[str, ...]:

@@ -37,10 +37,17 @@ class EarlierCalls:
         self._by_values: dict[tuple[str, ...], list[EarlierCall]] = {}
         for each in calls:
             self._by_values.setdefault(each.record.values, []).append(each)
+        self.telling = {name for each in calls for name in each.record.telling}
+        self._positions: dict[tuple[str | None, ...], list[int]] = {}
+        for each in calls:
+            self._positions.setdefault(self._look_of(each.record), []).append(each.position)
+
+    def _look_of(self, record: Record) -> tuple[str | None, ...]:
+        return *record.values, *map(record.contents.get, self.telling)
 
     def has_moved(self, call: Call, position: int) -> bool:
         """Return whether a call without an identity was committed at a later position, and not at its own."""
-        positions = [each.position for each in self._by_values.get(call.record.values, ())]
+        positions = self._positions.get(self._look_of(call.record), [])
         return position not in positions and max(positions, default=0) > position
 
     def find(self, call: Call) -> str | None:

@@ -22,6 +22,7 @@ from holdfast._transactions.arguments import bound_rows
 from holdfast._transactions.calls import Call, IdentityOption, Record, describe_call
 from holdfast._transactions.earlier_calls import EarlierCall, EarlierCalls
 from holdfast._transactions.left_changes import Habits
+from holdfast._transactions.look_alikes import LookAlikes
 from holdfast._transactions.refusals import refusal_of_same_identity
 from holdfast._transactions.table import TABLE
 from holdfast.errors import UsageError
@@ -47,6 +48,7 @@ class _Seen:
     earlier: EarlierCalls | None = None
     by_identity: dict[bytes, object] = field(default_factory=dict[bytes, object])  # The calls that have succeeded.
     habits: Habits = field(default_factory=Habits)
+    look_alikes: LookAlikes = field(default_factory=LookAlikes)
 
 
 class Placement:
@@ -98,8 +100,12 @@ class Placement:
             or not all(map(is_, known[0], values))
             or known[1].has_replaced_rows(data)
         ):
-            known = origin.described_calls[self.part] = values, describe()
-        self.call = known[1]
+            call = describe()
+            if call.record.parameters is not None:
+                call = self._seen.look_alikes.with_contents(call, data)
+            known = origin.described_calls[self.part] = values, call
+        self.call = self._seen.look_alikes.compared(known[1]) if known[1].record.contents else known[1]
+        self._check_look_alikes()
 
     def _reference_of(self, part: bytes) -> str:
         owner = f"{self._origin.opening.cluster_id} {'' if self._origin.is_in_batch else self._invocation.id}"
@@ -116,7 +122,11 @@ class Placement:
 
     def check_record(self, stored: str | None) -> None:
         """Raise unless the committed row with this column ``arguments`` is the record of this call."""
-        if stored is None or self.call.record.matches(Record.parse(stored)):
+        if stored is None:
+            return
+        if self.call.record.matches(record := Record.parse(stored)):
+            self._seen.look_alikes.note_stored(self.call.record, record)
+            self._check_look_alikes()
             return
         if self.is_direct:
             raise self._moved() if self._position else self._ambiguous()
@@ -127,6 +137,10 @@ class Placement:
             f"'{self.reference}'. Set its column `arguments` to NULL if it stands for this work, or delete it to do "
             "this work too; then resume the invocation"
         )
+
+    def _check_look_alikes(self) -> None:
+        if self._seen.look_alikes.are_mixed_up:
+            raise self._mixed_up()
 
     def note_success(self) -> None:
         """Raise if a different call of this execution has had the same identity, and so the same result."""
@@ -139,7 +153,11 @@ class Placement:
 
     @property
     def needs_earlier_calls(self) -> bool:
-        return self._seen.earlier is None and (not self._position or (self._is_repeated and self.call.has_rows))
+        return self._seen.earlier is None and (not self._position or (self._is_repeated and self._may_have_moved))
+
+    @property
+    def _may_have_moved(self) -> bool:
+        return self.call.has_rows or bool(self.call.record.contents)
 
     async def read_earlier_calls(self, read: ReadRecords, fence: Callable[[str], Awaitable[bool]]) -> EarlierCalls:
         """``fence`` keeps earlier attempts from committing a reference, or returns False if it is too late."""
@@ -176,14 +194,15 @@ class Placement:
 
     def keep_earlier_calls(self, earlier: EarlierCalls) -> None:
         self._seen.earlier = self._seen.earlier or earlier
+        self._seen.look_alikes.telling |= earlier.telling
 
     def earlier_reference(self) -> str | None:
         """Return the reference under which this call was committed before it had an identity, if it was."""
         if (earlier := self._seen.earlier) is None:
             return None
         if self._position:
-            if self.call.has_rows and earlier.has_moved(self.call, self._position):
-                raise self._moved()
+            if self._may_have_moved and earlier.has_moved(self.call, self._position):
+                raise self._mixed_up() if earlier.telling else self._moved()
             return None
         if (reference := earlier.find(self.call)) is None and earlier.may_include(self.call):
             raise self._unrecognized()
@@ -201,6 +220,20 @@ class Placement:
         )
         return self.stop(UsageError(problem))
 
+    def _mixed_up(self) -> BaseException:
+        problem = (
+            f"the calls of the transaction step {self._name!r} differ only inside objects that have no key, and those "
+            "have changed since its step last ran, so nothing was written now. If the loop has found other items or "
+            "another order, give the decorator an identity=, make the code leave out the items that your tables have, "
+            f"and run `DELETE FROM {TABLE} {self._own_rows}`. If it has the same items in the same order, run `UPDATE "
+            f"{TABLE} SET arguments = NULL {self._own_rows}` instead. Then resume the invocation"
+        )
+        return self.stop(UsageError(problem))
+
+    @property
+    def _own_rows(self) -> str:
+        return f"WHERE invocation = '{self._invocation.id}' AND step = '{self._name}'"
+
     def _ambiguous(self) -> BaseException:
         return self.stop(refusal_of_same_identity(self._name))
 
@@ -210,6 +243,6 @@ class Placement:
             "don't tell whether this call is one of them, so nothing was written now. They can tell only if the "
             "parameters are unchanged, the identity consists of arguments or their primary keys, and Holdfast 0.6 or "
             "newer began the invocation. Otherwise make the code leave out finished work, run `DELETE FROM "
-            f"{TABLE} WHERE invocation = '{self._invocation.id}' AND step = '{self._name}'`, and resume the invocation"
+            f"{TABLE} {self._own_rows}`, and resume the invocation"
         )
         return self.stop(UsageError(problem))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import sqlite3
 import subprocess
 import sys
+import threading
 from contextlib import asynccontextmanager, closing, suppress
+from datetime import UTC, datetime
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -89,6 +91,9 @@ class Bank:
         assert info.status == ("paused" if pause else "succeeded"), info.last_failure
         assert pause is None or pause in str(info.last_failure)
         assert sorted(number for (number,) in self.shop.query("SELECT number FROM paid")) == paid
+
+    async def advice(self):
+        return str((await self.run.status()).last_failure).split("`")[1::2]
 
     async def resume(self, identity):
         self.identity = identity
@@ -186,7 +191,7 @@ async def test_it_pauses_again_if_earlier_calls_can_not_be_recognized(shop, argu
         bank.argument = argument
         await bank.resume(identity)
         await bank.expect([1, 2], pause="don't tell")
-        shop.query(str((await bank.run.status()).last_failure).split("`")[1])
+        shop.query((await bank.advice())[0])
         bank.orders = [[3]]
         await bank.resume(identity)
         await bank.expect([1, 2, 3])
@@ -371,3 +376,78 @@ async def test_values_of_numpy_and_pandas_are_data(shop):
         await bank.expect([1, 2], pause="identity=")
         await bank.resume(lambda account: account)
         await bank.expect([1, 2, 3, 4])
+
+
+class Line:
+    def __init__(self, sku, **attributes):
+        vars(self).update(attributes, sku=sku, made=datetime.now(UTC))
+
+
+class Slotted:
+    __slots__ = ("_line",)
+
+    def __init__(self, number):
+        self._line = Line({number})
+
+
+LOOK_ALIKES = {
+    "object": Line,
+    "slots": Slotted,
+    "nested": lambda number: {"lines": [Line(number)]},
+    "row": lambda number: Account(card_id=7, password_hash=str(number)),
+}
+
+
+class Shelf(Bank):
+    """Its loop does not check the results."""
+
+    def __init__(self, shop, *orders, argument=Line):
+        super().__init__(shop, *orders, argument=argument)
+        self.catches = [AssertionError]
+
+
+@pytest.mark.parametrize(
+    ("form", "first", "later"),
+    [*((each, [1], [2, 1]) for each in LOOK_ALIKES), ("object", [1], [2, 3]), ("object", [1, 2], [3])],
+)
+async def test_a_loop_over_items_that_look_alike_pauses_and_its_advice_writes_each_once(shop, form, first, later):
+    bank = Shelf(shop, first, later, argument=LOOK_ALIKES[form])
+    async with bank.running():
+        await bank.expect(first, pause="objects that have no key")
+        shop.query((await bank.advice())[0])
+        bank.orders, bank.argument = [sorted({*later} - {*first})], Line
+        await bank.resume(lambda account: account.sku)
+        await bank.expect(sorted({*first, *later}))
+
+
+async def test_an_item_that_looks_like_a_failed_one_is_not_written_again_in_its_place(shop):
+    bank = Shelf(shop, [1, 2], [2, 1])
+    bank.declined = [1]
+    async with bank.running():
+        await bank.expect([2], pause="objects that have no key")
+
+
+@pytest.mark.parametrize("form", LOOK_ALIKES)
+async def test_items_that_look_alike_need_no_identity_in_a_stable_order(shop, form):
+    bank, client = Bank(shop, [1], [1, 2], [1, 2, 3], argument=LOOK_ALIKES[form]), Line("client")
+    bank.note = lambda: vars(client).update(token=uuid4()) or client
+    async with bank.running():
+        await bank.expect([1, 2, 3])
+
+
+@pytest.mark.parametrize("is_loop", [False, True])
+async def test_a_new_salt_pauses_only_a_loop_whose_advice_then_finishes_it(shop, is_loop):
+    bank = Bank(shop, [1], [1, 2][: 1 + is_loop], argument=lambda number: Line(number, salt=uuid4().hex))
+    async with bank.running():
+        if is_loop:
+            await bank.expect([1], pause="objects that have no key")
+            shop.query((await bank.advice())[1])
+            await bank.resume(None)
+        await bank.expect(bank.orders[0])
+
+
+async def test_a_client_that_is_new_in_each_call_does_not_count(shop):
+    bank = Bank(shop, [1, 2], [1, 2, 3], argument=int)
+    bank.note = lambda: Line("client", token=uuid4(), database=shop, module=sys, kind=Line, lock=threading.Lock())
+    async with bank.running():
+        await bank.expect([1, 2, 3])

@@ -62,7 +62,7 @@ class TooLarge(LogError):
 
 
 class ProducerConflict(LogError):
-    """Another program appends with the same producer id, or the log has forgotten the id."""
+    """Another program appends with the same producer id, the id has had other records, or the log has forgotten it."""
 
 
 class LogRestored(ProducerConflict):

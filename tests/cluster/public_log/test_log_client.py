@@ -236,6 +236,18 @@ class TestProducers:
             assert await second.append(b"10") == 10
             assert await second.next_sequence() == 11
 
+    async def test_an_export_skips_only_records_that_the_log_has(self, site: Site) -> None:
+        records = [b"%d" % number for number in range(2_500)]
+        async with LogClient(site.address, producer_id="export") as first:
+            assert await first.next_sequence(records) == 0
+            await first.append_many(records[:2_400])
+        async with LogClient(site.address, producer_id="export") as second:
+            for other in ([b"other"], [*records[:1_500], b"other"], [*records[:2_399], b"other", b"new"]):
+                with pytest.raises(ProducerConflict):
+                    await second.next_sequence(other)
+            assert await second.next_sequence(rest := iter(records)) == 2_400
+            assert await second.append_many([*rest]) == range(2_400, 2_500)
+
     async def test_two_programs_with_one_producer_name_get_a_conflict(self, site: Site) -> None:
         """At least one of them gets the error.
 

@@ -7492,10 +7492,13 @@ class SyncKafkaBookmarksRequest(_message.Message):
     INITIAL_FIELD_NUMBER: _builtins.int
     CHANGED_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    KAFKA_CLUSTER_FIELD_NUMBER: _builtins.int
     subscription: _builtins.str
     """The subscription's name as a source."""
     history: _builtins.int
     """That of the last response. If the cluster has another one now, nothing is stored."""
+    kafka_cluster: _builtins.str
+    """The Kafka cluster's own id. With it, the subscription claims its group for its namespace."""
     @_builtins.property
     def initial(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]:
         """Stored only by the first request for the subscription."""
@@ -7511,10 +7514,11 @@ class SyncKafkaBookmarksRequest(_message.Message):
         initial: _abc.Iterable[Global___KafkaBookmark] | None = ...,
         changed: _abc.Iterable[Global___KafkaBookmark] | None = ...,
         history: _builtins.int | None = ...,
+        kafka_cluster: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_history", b"_history", "history", b"history"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history", b"_history", "changed", b"changed", "history", b"history", "initial", b"initial", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history", b"_history", "changed", b"changed", "history", b"history", "initial", b"initial", "kafka_cluster", b"kafka_cluster", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__history: _TypeAlias = _typing.Literal["history"]  # noqa: Y015
     _WhichOneofArgType__history: _TypeAlias = _typing.Literal["_history", b"_history"]  # noqa: Y015
@@ -7530,9 +7534,15 @@ class KafkaBookmarks(_message.Message):
     BOOKMARKS_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     OTHER_GROUPS_FIELD_NUMBER: _builtins.int
+    KAFKA_CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_HOLDER_FIELD_NUMBER: _builtins.int
     subscription: _builtins.str
     history: _builtins.int
     """Changes when the cluster is restored or recovered."""
+    kafka_cluster: _builtins.str
+    """The id of the Kafka cluster in which the subscription holds its group, if it does."""
+    group_holder: _builtins.str
+    """If the claim is refused: the name that the holder has as a source in its own namespace."""
     @_builtins.property
     def bookmarks(self) -> _containers.RepeatedCompositeFieldContainer[Global___KafkaBookmark]: ...
     @_builtins.property
@@ -7546,10 +7556,12 @@ class KafkaBookmarks(_message.Message):
         bookmarks: _abc.Iterable[Global___KafkaBookmark] | None = ...,
         history: _builtins.int = ...,
         other_groups: _abc.Iterable[Global___KafkaGroup] | None = ...,
+        kafka_cluster: _builtins.str = ...,
+        group_holder: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bookmarks", b"bookmarks", "history", b"history", "other_groups", b"other_groups", "subscription", b"subscription"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bookmarks", b"bookmarks", "group_holder", b"group_holder", "history", b"history", "kafka_cluster", b"kafka_cluster", "other_groups", b"other_groups", "subscription", b"subscription"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -7611,6 +7623,7 @@ class KafkaBookmark(_message.Message):
     SENT_BEFORE_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    MISSING_AT_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     sequence: _builtins.str
@@ -7629,6 +7642,8 @@ class KafkaBookmark(_message.Message):
     """Counts the starts of the partition, so that a former reader can't replace a newer bookmark."""
     leader_epoch: _builtins.int
     """Of the last record. Readers compare the digest whole, so it is not in there."""
+    missing_at: _builtins.int
+    """The route's handler was gone at this offset, and had accepted no record from it on."""
     @_builtins.property
     def last(self) -> Global___KafkaRecordDigest:
         """The last record that was fetched, if there is one."""
@@ -7652,17 +7667,22 @@ class KafkaBookmark(_message.Message):
         sent_before: _builtins.int | None = ...,
         generation: _builtins.int = ...,
         leader_epoch: _builtins.int | None = ...,
+        missing_at: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "_sent_before", b"_sent_before", "last", b"last", "leader_epoch", b"leader_epoch", "route", b"route", "sent_before", b"sent_before"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "_missing_at", b"_missing_at", "_sent_before", b"_sent_before", "last", b"last", "leader_epoch", b"leader_epoch", "missing_at", b"missing_at", "route", b"route", "sent_before", b"sent_before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "_sent_before", b"_sent_before", "diverged", b"diverged", "generation", b"generation", "initial", b"initial", "last", b"last", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "restored", b"restored", "route", b"route", "sent_before", b"sent_before", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "_missing_at", b"_missing_at", "_sent_before", b"_sent_before", "diverged", b"diverged", "generation", b"generation", "initial", b"initial", "last", b"last", "leader_epoch", b"leader_epoch", "missing_at", b"missing_at", "offset", b"offset", "partition", b"partition", "restored", b"restored", "route", b"route", "sent_before", b"sent_before", "sequence", b"sequence", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__leader_epoch: _TypeAlias = _typing.Literal["leader_epoch"]  # noqa: Y015
     _WhichOneofArgType__leader_epoch: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch"]  # noqa: Y015
+    _WhichOneofReturnType__missing_at: _TypeAlias = _typing.Literal["missing_at"]  # noqa: Y015
+    _WhichOneofArgType__missing_at: _TypeAlias = _typing.Literal["_missing_at", b"_missing_at"]  # noqa: Y015
     _WhichOneofReturnType__sent_before: _TypeAlias = _typing.Literal["sent_before"]  # noqa: Y015
     _WhichOneofArgType__sent_before: _TypeAlias = _typing.Literal["_sent_before", b"_sent_before"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_epoch) -> _WhichOneofReturnType__leader_epoch | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__missing_at) -> _WhichOneofReturnType__missing_at | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sent_before) -> _WhichOneofReturnType__sent_before | None: ...
 

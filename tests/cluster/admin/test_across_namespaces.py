@@ -12,6 +12,7 @@ from holdfast.ingress_errors import IngressError
 from holdfast_cluster.core.security.permissions import Permission
 from holdfast_cluster.core.security.tokens import Access, Entry, make_token
 from holdfast_cluster.programs.mcp.node_client import NodeClient
+from holdfast_cluster.programs.sources.cluster_client import ClusterClient
 from holdfast_proto import admin_pb2 as pb
 from holdfast_proto.names.namespaces import NAMESPACE_HEADER
 from holdfast_proto.notation.text import with_namespace_option
@@ -132,3 +133,27 @@ def test_a_grant_for_all_namespaces_gives_no_rights_where_an_earlier_grant_decid
     entries = [Entry(role="status-only", sha256="", namespaces=("staging",)), Entry(role="admin", sha256="")]
     caller = Access.of("ada", "", entries).select(Permission.READ, None)
     assert [caller.moved_to(each).payloads for each in ("", "production", "staging")] == [True, True, False]
+
+
+@pytest.mark.slow
+async def test_forgetting_a_subscription_lets_another_namespace_have_its_kafka_group(staged, monkeypatch):
+    name = "kafka://main/orders (group.id billing)"
+
+    async def holder(namespace):
+        with monkeypatch.context() as patch:
+            patch.setenv("HOLDFAST_TOKEN", TOKENS["ada"])
+            patch.setenv("HOLDFAST_NAMESPACE", namespace)
+            client = ClusterClient(f"127.0.0.1:{live.node.grpc.port}", Credentials.from_environment())
+        try:
+            request = pb.SyncKafkaBookmarksRequest(subscription=name, kafka_cluster="A")
+            return (await client.sync_bookmarks(request)).group_holder
+        finally:
+            await client.close()
+
+    async with staged() as (live, *_):
+        assert [await holder("staging"), await holder("default")] == ["", name]
+        assert (await live.cli("sources", "forget", name)).code != 0
+        assert (await live.cli("sources", "forget", name, "--namespace", "staging", "--dry-run")).code == 0
+        assert await holder("default") == name
+        assert (await live.cli("sources", "forget", name, "--namespace", "staging")).code == 0
+        assert [await holder("default"), await holder("staging")] == ["", name]

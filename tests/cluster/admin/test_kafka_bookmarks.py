@@ -10,6 +10,7 @@ from holdfast_cluster.admin.sources.registry import SourceRegistry
 from holdfast_cluster.core.config.kafka_groups import lost_groups
 from holdfast_cluster.core.config.kafka_subscription import subscription_of
 from holdfast_proto import admin_pb2 as pb
+from holdfast_proto.names.namespaces import qualify
 from tests.cluster.ingress.fakes import CATALOG
 
 
@@ -66,3 +67,25 @@ async def test_a_reader_keeps_its_group_only_while_its_handler_is_deployed(node,
     await registry.report(pb.ReportSourcesRequest(process="reader", sources=[pb.SourceReport(name=earlier.name)]))
     [other] = (await store.sync(pb.SyncKafkaBookmarksRequest(subscription=subscription("new").name))).other_groups
     assert other.HasField("silent_ms") is counts
+
+
+@pytest.mark.parametrize(
+    ("namespace", "name", "kafka_cluster", "waits"),
+    [
+        ("staging", "kafka://other-name/orders (group.id billing)", "A", True),
+        ("staging", "kafka://main/orders (group.id billing)", "B", False),
+        ("staging", "kafka://main/refunds (group.id billing)", "A", False),
+        ("staging", "kafka://main/orders (group.id audit)", "A", False),
+        ("", "kafka://other-name/orders (group.id billing)", "A", False),
+    ],
+)
+async def test_a_group_of_one_topic_and_kafka_belongs_to_one_namespace(node, namespace, name, kafka_cluster, waits):
+    async def claim(subscription, kafka_cluster):
+        request = pb.SyncKafkaBookmarksRequest(subscription=subscription, kafka_cluster=kafka_cluster)
+        return (await store.sync(request)).group_holder
+
+    store = BookmarkStore(node.processors, lambda: node.catalog, lambda name: None)
+    first = "kafka://main/orders (group.id billing)"
+    assert [await claim(first, "A"), await claim(first, "")] == ["", ""]
+    assert [await claim(qualify(namespace, name), kafka_cluster) for _ in range(2)] == [first * waits] * 2
+    assert await claim(first, "A") == ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import asynccontextmanager
 
-from holdfast.ingress_errors import IngressError
+from holdfast.ingress_errors import IngressError, Unavailable
 from holdfast_cluster.admin.sources.kafka_bookmarks import BookmarkStore
 from holdfast_cluster.core.config.kafka_subscription import subscription_of
 from holdfast_cluster.programs.sources.kafka import group as kafka_group
@@ -14,6 +14,7 @@ from holdfast_cluster.programs.sources.kafka.reader import TopicReader
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.history import start_new_history
 from holdfast_proto.admin_pb2 import KafkaBookmarks
+from holdfast_proto.names.namespaces import qualify
 from tests.cluster.admin.conftest import MemoryNode
 from tests.cluster.sources.fake_node import refusal
 from tests.cluster.sources.kafka_mock import TOPIC
@@ -26,7 +27,9 @@ QUICK |= {"topic.metadata.refresh.interval.ms": 300}
 class Cluster:
     """Drops duplicates as a partition does, and stores bookmarks."""
 
-    def __init__(self):
+    def __init__(self, namespace="", beside=None):
+        self.namespace = namespace
+        self.removes_before_acknowledging = False
         self.records = []
         self.highest = {}
         self.keyed = False
@@ -38,13 +41,16 @@ class Cluster:
         self.has_started = False
         self.history = "first"
         node = MemoryNode()
-        self._store = BookmarkStore(node.processors, lambda: node.catalog, lambda name: None)
+        self.store = beside.store if beside else BookmarkStore(node.processors, lambda: node.catalog, lambda name: None)
         self._storage = node.processors[0].storage
 
     def bookmarked(self):
         """Return the offsets of the stored bookmarks."""
+        return [bookmark.offset for bookmark in self.bookmarks()]
+
+    def bookmarks(self):
         documents = [KafkaBookmarks.FromString(content) for _, content in self._storage.scan(t.DOCUMENTS, b"")]
-        return [bookmark.offset for document in documents for bookmark in document.bookmarks]
+        return [bookmark for document in documents for bookmark in document.bookmarks]
 
     def back_up(self):
         return list(self.records), dict(self.highest), list(self._storage.scan(t.DOCUMENTS, b""))
@@ -69,7 +75,9 @@ class Cluster:
         return self.keyed
 
     async def sync_bookmarks(self, request):
-        return await self._store.sync(request)
+        if self.namespace:
+            request.subscription = qualify(self.namespace, request.subscription)
+        return await self.store.sync(request)
 
     async def ingest(self, batches, acknowledged):
         async for batch in batches():
@@ -87,6 +95,10 @@ class Cluster:
                 if record.offset > self.highest.get(place, -1):
                     self.highest[place] = record.offset
                     self.records.append(record)
+                if self.removes_before_acknowledging:
+                    self.removes_before_acknowledging = False
+                    self.removed.add(record.target.service)
+                    raise Unavailable("the connection broke")
                 acknowledged(record.offset, self.history)
 
     async def has(self, values):

@@ -452,13 +452,37 @@ async def test_a_former_reader_does_not_replace_the_bookmark_of_its_successor(cl
         assert cluster.bookmarked() == [expected]
 
 
-async def test_an_edit_does_not_wait_for_a_service_that_was_removed(brokers, cluster):
+@pytest.mark.parametrize("stops", ["killed", "in order"])
+async def test_an_edit_waits_for_a_removed_service_that_may_have_its_records(brokers, cluster, stops):
+    broker, cluster.keyed = brokers(), True
+    if stops == "killed":
+        async with killed_before_it_commits(broker, cluster):
+            await cluster.has(sent := broker.send("sent", 3, key="ada"))
+            cluster.removed.add("shop")
+    else:
+        cluster.removes_before_acknowledging = True
+        async with reading(broker, cluster):
+            sent = broker.send("sent", 1, key="ada")
+            await until(lambda: cluster.refusals > 1)
+    for sink in ("shop/place", "store/place"):  # A restart without the edit proves nothing either.
+        async with reading(broker, cluster, sink=sink):
+            await until(lambda before=cluster.refusals: cluster.refusals > before + 1)
+    async with reading(broker, cluster, sink="store/place") as reader:
+        await until(lambda: "Deploy that again" in problem(reader))
+        later = broker.send("later", 2, key="ada")
+        cluster.removed.clear()
+        await cluster.has(sent + later)
+    assert services(cluster) == ["shop"] * len(sent) + ["store"] * 2
+
+
+async def test_an_edit_does_not_wait_for_a_service_that_was_removed_before_its_records(brokers, cluster, monkeypatch):
+    monkeypatch.setattr(kafka_bookmarks, "SAVE_INTERVAL_SECONDS", 0.1)
     broker, cluster.keyed = brokers(), True
     async with killed_before_it_commits(broker, cluster):
         await until(lambda: broker.committed()[0] == 0)
         cluster.removed.add("shop")
         waiting = broker.send("waiting", 3, key="ada")
-        await until(lambda: cluster.refusals)
+        await until(lambda: any(each.HasField("missing_at") for each in cluster.bookmarks()))
     async with reading(broker, cluster, sink="store/place"):
         await cluster.has(waiting)
     assert services(cluster) == ["store"] * 3
@@ -492,3 +516,16 @@ async def test_the_groups_of_another_namespace_are_not_named(cluster):
         return [each.id for each in (await cluster.sync_bookmarks(request)).other_groups]
 
     assert [await others("staging", "a"), await others("", "b"), await others("staging", "c")] == [[], [], ["a"]]
+
+
+async def test_a_second_namespace_waits_for_a_group_until_the_first_has_released_it(brokers, cluster, monkeypatch):
+    monkeypatch.setattr(kafka, "RETRY_SECONDS", 0.1)
+    broker, staging = brokers(), Cluster("staging", beside=cluster)
+    async with reading(broker, cluster) as holder:
+        await cluster.has(first := broker.send("first", 2))
+    async with reading(broker, staging, blocked=True) as reader:
+        assert f"holdfast sources forget '{holder.subscription.name}'" in problem(reader)
+        async with reading(broker, cluster):
+            await cluster.has(first + broker.send("second", 2))
+        await cluster.store.release_group(holder.subscription.name)
+        await staging.has(broker.send("moved", 2))

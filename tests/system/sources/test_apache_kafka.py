@@ -300,3 +300,20 @@ async def test_a_truncated_log_blocks_its_partition_even_if_it_has_grown_again(k
         await regrown.cluster.has(read + new)
     async with untouched.reading():
         await untouched.cluster.has(read + untouched.send("new", 1))
+
+
+@pytest.mark.long
+async def test_setting_the_offset_ends_the_wait_for_a_removed_service(kafka):
+    topic = Topic(kafka)
+    cluster, options = topic.cluster, {"group.id": topic.name, **EARLIEST}
+    cluster.keyed = cluster.removes_before_acknowledging = True
+    async with topic.reading():
+        sent = topic.send("sent", 3)
+        await until(lambda: cluster.refusals)
+    async with reading(kafka, cluster, options, topic.name, sink="store/place") as reader:
+        await until(lambda: "--reset-offsets" in problem(reader))
+    topic.reset_offsets(1)
+    async with reading(kafka, cluster, options, topic.name, sink="store/place"):
+        await cluster.has(sent)
+    async with reading(kafka, Cluster("staging", beside=cluster), options, topic.name, blocked=True) as reader:
+        assert "another namespace" in problem(reader)

@@ -53,7 +53,7 @@ _DECLARED: Mapping[Text, str] = {
         JournalEntry.name marker Wait.name
         LogLine.text content_type cron time_zone Awaited.question answer_schema ServiceExport.to
         process SourceReport.problem topic sequence KafkaSubscription.source sink calling_token
-        calling_service KafkaRoute.refused KafkaGroup.source folders declaration
+        calling_service KafkaRoute.refused KafkaGroup.source folders declaration kafka_cluster group_holder
     """,
     Text.SENTENCE: "Deployment.address Trouble.address",
 }

@@ -1,12 +1,16 @@
 """Stores how far each Kafka subscription has read, as a document of partition 0.
 
 A bookmark outlives the consumer group's offset; `programs.sources.kafka` uses it to choose where to resume.
+
+The members of a group divide a topic's records between them. So the first namespace that reads a topic in a group
+*holds* that group, until an operator releases it. A stopped reader keeps it, or a restart would give its records away.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from hashlib import sha256
 
 from holdfast_cluster.admin.commands import submit_command
@@ -46,7 +50,7 @@ class BookmarkStore:
         """Apply the request's changes and return all bookmarks of its subscription. Raises AdminError."""
         if not request.subscription:
             raise InvalidRequest("subscription is empty")
-        name = _PREFIX + qualify(namespace_of(request.subscription), sha256(request.subscription.encode()).hexdigest())
+        name = _document_name(request.subscription)
         async with self._lock:
             processor = self._processors[CATALOG_PARTITION]
             stored = processor.storage.get(t.DOCUMENTS, b"", name.encode())
@@ -61,6 +65,10 @@ class BookmarkStore:
                 if each.generation >= by_place.get(place, each).generation:
                     by_place[place] = each
             result = pb.KafkaBookmarks(subscription=request.subscription, bookmarks=by_place.values(), history=history)
+            result.kafka_cluster, holder = pb.KafkaBookmarks.FromString(stored or b"").kafka_cluster, ""
+            if request.kafka_cluster not in ("", result.kafka_cluster):
+                holder = _group_holder(processor, result, request.kafka_cluster)
+                result.kafka_cluster = "" if holder else request.kafka_cluster
             content = result.SerializeToString()
             if len(content) > DOCUMENT_BYTES_MAX:
                 raise InvalidRequest(f"the bookmarks have {len(content):,} bytes, the limit is {DOCUMENT_BYTES_MAX:,}")
@@ -71,7 +79,23 @@ class BookmarkStore:
                 result.other_groups.extend(other_groups(processor, request.subscription, topics))
                 for group in result.other_groups:
                     self._add_silence(namespace_of(request.subscription), group)
+            result.group_holder = holder
             return result
+
+    def holds_group(self, subscription: str) -> bool:
+        return bool(self._stored(subscription).kafka_cluster)
+
+    async def release_group(self, subscription: str) -> None:
+        """Let another namespace read in a subscription's group. Its bookmarks stay. Raises AdminError."""
+        async with self._lock:
+            if (stored := self._stored(subscription)).kafka_cluster:
+                stored.kafka_cluster = ""
+                document = partial(PutDocument, _document_name(subscription), stored.SerializeToString())
+                await submit_command(self._processors[CATALOG_PARTITION], document)
+
+    def _stored(self, subscription: str) -> pb.KafkaBookmarks:
+        storage = self._processors[CATALOG_PARTITION].storage
+        return pb.KafkaBookmarks.FromString(storage.get(t.DOCUMENTS, b"", _document_name(subscription).encode()) or b"")
 
     def _add_silence(self, namespace: str, group: pb.KafkaGroup) -> None:
         """A reader whose handler is gone does not count: it belongs to the release that is being replaced."""
@@ -96,10 +120,7 @@ def other_groups(processor: PartitionProcessor, subscription: str, topics: Itera
     """
     own_source, own_group = split_name(local_name(subscription))
     wanted, found = {own_source.rpartition("/")[2], *topics}, []
-    for name, content in processor.storage.scan(t.DOCUMENTS, b"", _PREFIX.encode()):
-        if not name.startswith(_PREFIX.encode()):
-            break
-        stored = pb.KafkaBookmarks.FromString(content)
+    for stored in _documents(processor):
         source, group = split_name(local_name(stored.subscription))
         shared = [each for each in stored.bookmarks if each.topic in wanted or source == own_source]
         if not shared or namespace_of(stored.subscription) != namespace_of(subscription):
@@ -111,6 +132,35 @@ def other_groups(processor: PartitionProcessor, subscription: str, topics: Itera
         elif not all(each.initial for each in shared):
             return []
     return [group for _, group in sorted(found, key=lambda each: -each[0])]
+
+
+def _group_holder(processor: PartitionProcessor, own: pb.KafkaBookmarks, kafka_cluster: str) -> str:
+    """Return the local name of another namespace's subscription that holds the same group of the topic, or ""."""
+    group, topics = _group_and_topics(own)
+    for stored in _documents(processor):
+        if stored.kafka_cluster == kafka_cluster and namespace_of(stored.subscription) != namespace_of(
+            own.subscription
+        ):
+            other_group, other_topics = _group_and_topics(stored)
+            if other_group == group and other_topics & topics:
+                return local_name(stored.subscription)
+    return ""
+
+
+def _group_and_topics(stored: pb.KafkaBookmarks) -> tuple[str, set[str]]:
+    source, group = split_name(local_name(stored.subscription))
+    return group, {source.rpartition("/")[2], *(each.topic for each in stored.bookmarks)}
+
+
+def _document_name(subscription: str) -> str:
+    return _PREFIX + qualify(namespace_of(subscription), sha256(subscription.encode()).hexdigest())
+
+
+def _documents(processor: PartitionProcessor) -> Iterator[pb.KafkaBookmarks]:
+    for name, content in processor.storage.scan(t.DOCUMENTS, b"", _PREFIX.encode()):
+        if not name.startswith(_PREFIX.encode()):
+            break
+        yield pb.KafkaBookmarks.FromString(content)
 
 
 def _bookmarks_in(document: bytes, history: int) -> Sequence[pb.KafkaBookmark]:

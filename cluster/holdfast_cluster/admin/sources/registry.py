@@ -91,11 +91,13 @@ class SourceRegistry:
             if name in self._expected_since_ms:
                 self._expected_since_ms[name] = now_ms  # another process needs time to take over
 
-    async def forget(self, name: str, *, dry_run: bool = False) -> None:
-        """Stop expecting a reader for a source whose process is gone for good. Raises AdminError."""
+    async def forget(self, name: str, *, dry_run: bool = False, is_known: bool = False) -> None:
+        """Stop expecting a reader for a source whose process is gone for good. Raises AdminError.
+
+        With ``is_known``, it may be one that is no longer expected, since its last process has stopped in order."""
         if name in self._subscribed():
             raise Refused(f"{name!r} is a subscription stored in the cluster; delete the subscription instead")
-        if name not in self._stored():
+        if not is_known and name not in self._stored():
             raise NotFound(f"there is no source {name[:200]!r}; `holdfast sources list` shows the names")
         if live := self._live(name, self._clock_ms()):
             raise Refused(f"{name!r} is still reported by {one_line(min(live))}; stop that process instead")

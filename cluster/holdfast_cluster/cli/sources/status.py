@@ -60,7 +60,8 @@ def list_sources(address: str, as_json: bool) -> None:
 def forget(name: str, address: str, as_json: bool) -> None:
     """Stop reporting the source NAME as silent, after its process was killed and will not be started again.
 
-    No offsets or records are deleted. The source is listed again as soon as a process reads it.
+    No offsets or records are deleted. The source is listed again as soon as a process reads it. Forgetting a Kafka
+    subscription also lets another namespace read in its consumer group.
 
     \b
     Example:

@@ -7,6 +7,7 @@ subscription may only be stopped, or the new one may have another purpose. A gro
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from holdfast_cluster.core.config.kafka_subscription import GROUP, Subscription
@@ -44,6 +45,14 @@ def reason_to_wait(subscription: Subscription, lost: Sequence[pb.KafkaGroup]) ->
         "its group is new, and an earlier group of its topic has lost its subscription. To continue where that one "
         f'stopped, set "{GROUP}" = {choices} in the options of this subscription. To start anew, set "{GROUP}" = '
         f'"{subscription.group}"; see {GUIDE}'
+    )
+
+
+def reason_not_to_share(subscription: Subscription, holder: str) -> str:
+    return (
+        f"another namespace reads its topic in the group {subscription.group!r}, so each would get only some of the "
+        f'records. Give this subscription a "{GROUP}" of its own. To move the group here instead, stop the readers '
+        f"of the other namespace, and run `holdfast sources forget {shlex.quote(holder)}` in that namespace"
     )
 
 

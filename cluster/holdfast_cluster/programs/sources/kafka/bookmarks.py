@@ -35,6 +35,10 @@ class Bookmarks:
         """Whether the cluster was restored or recovered since the first exchange. Nothing is saved until `reset`."""
         self.other_groups: Sequence[pb.KafkaGroup] = ()
         """After the first exchange of a subscription that has read nothing: the groups that have read its topic."""
+        self.kafka_cluster = ""
+        """Once this is the id of the Kafka cluster, each exchange claims the subscription's group for its namespace."""
+        self.group_holder = ""
+        """The subscription of another namespace for which the latest claim was refused."""
         self._history: int | None = None
         self._subscription = subscription
         self._sync = sync
@@ -54,7 +58,11 @@ class Bookmarks:
         async with self._lock:
             changed = self._changed(own)
             request = pb.SyncKafkaBookmarksRequest(
-                subscription=self._subscription, initial=self.initial, changed=changed.values(), history=self._history
+                subscription=self._subscription,
+                initial=self.initial,
+                changed=changed.values(),
+                history=self._history,
+                kafka_cluster=self.kafka_cluster,
             )
             try:
                 stored = await self._sync(request)
@@ -66,6 +74,7 @@ class Bookmarks:
                 self.is_restored = True
                 return None
             self._history, self.other_groups = stored.history, stored.other_groups
+            self.group_holder = stored.group_holder
             self._saved.update(changed)
             self.initial = ()  # the cluster has its bookmarks now, and would ignore these
             return {(each.topic, each.partition): each for each in stored.bookmarks}

@@ -130,6 +130,8 @@ class _PartitionState(msgspec.Struct):
     """The route is an earlier one, so fetching ends at `sent_before`."""
     leader_epoch: int | None
     """That of the last record, if the broker has named it."""
+    missing_at: int | None
+    """See `pb.KafkaBookmark`."""
     generation: int
     end: int
     """The end of the log when it was last asked for. librdkafka's own copy stands still during a pause."""
@@ -179,6 +181,9 @@ class GroupMember:
             self._member.poll(0)  # the error callback may know the cause of a time-out
             raise
 
+    def cluster_id(self) -> str:
+        return self._brokers.metadata(self._member).cluster_id or ""
+
     def join(self) -> None:
         self._member.subscribe([self._subscription.topic], on_assign=self._on_assign, on_revoke=self._on_revoke)
 
@@ -211,6 +216,14 @@ class GroupMember:
     def resume(self, tp: TopicPartitionId) -> None:
         if self._fetcher is not None and self._is_fetching(tp):
             self._fetcher.resume([TopicPartition(*tp)])
+
+    def note_missing_handler(self, tp: TopicPartitionId, offset: int) -> bool:
+        """Return whether no earlier reader has had a record accepted from this offset on. This one has not."""
+        state = self._active[tp]
+        if offset >= state.sent_before:
+            state.missing_at = offset
+            self._set_bookmark(tp, Committed(self._durable(tp), state.sequence))
+        return state.missing_at == offset
 
     def end_handover(self, tp: TopicPartitionId) -> None:
         """End a handover at the record that the earlier route refuses. The caller has closed the partition's feed."""
@@ -321,6 +334,7 @@ class GroupMember:
             last = bookmark.last if bookmark.sequence == sequence and bookmark.HasField("last") else None
             successor = None if is_bound(sequence) else Committed(log.end, new_sequence(log.identity))
             route, sent_before = choose_route(wanted, start, bookmark, log.end)
+            is_continued = bookmark.sequence == sequence and bookmark.route.sink == str(route.sink)
             self._active[tp] = _PartitionState(
                 sequence=sequence,
                 committed=offset,
@@ -331,6 +345,7 @@ class GroupMember:
                 route=route,
                 sent_before=sent_before,
                 is_handover=route != wanted,
+                missing_at=bookmark.missing_at if is_continued and bookmark.HasField("missing_at") else None,
                 generation=bookmark.generation + 1,
                 end=log.end,
                 active_at=time.monotonic(),
@@ -545,6 +560,7 @@ class GroupMember:
             diverged=state.diverged,
             route=state.route.encode(),
             sent_before=sent_before,
+            missing_at=state.missing_at,
             generation=state.generation,
         )
 

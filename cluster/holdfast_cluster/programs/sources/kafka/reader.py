@@ -22,11 +22,11 @@ import msgspec
 from confluent_kafka import KafkaException, Message
 
 from holdfast.ingress_errors import IngressError
-from holdfast_cluster.core.config.kafka_groups import group_warnings, lost_groups, reason_to_wait
+from holdfast_cluster.core.config.kafka_groups import group_warnings, lost_groups, reason_not_to_share, reason_to_wait
 from holdfast_cluster.core.config.kafka_subscription import SKIP, WAIT, Handler, Subscription, with_variables
 from holdfast_cluster.core.metrics import catalog as m
 from holdfast_cluster.core.metrics.catalog import Reading
-from holdfast_cluster.programs.sources.feed import BAD_REQUEST, NOT_FOUND, TOO_LARGE, Blocker, Connection, Feed
+from holdfast_cluster.programs.sources.feed import BAD_REQUEST, NOT_FOUND, TOO_LARGE, Blocker, Connection, Feed, Retry
 from holdfast_cluster.programs.sources.kafka.bookmarks import Bookmarks
 from holdfast_cluster.programs.sources.kafka.broker import TopicPartitionId, is_timeout, place_of
 from holdfast_cluster.programs.sources.kafka.dead_letter import OMITTED_HEADER, REFUSED_HEADER, dead_letter, reduced
@@ -56,6 +56,11 @@ REPORT_WAIT_MS = 8_000
 """How long a new group waits for the reports of another group's reader before it counts as blocked."""
 RECORD_ERROR_CODES = frozenset((BAD_REQUEST, TOO_LARGE))
 """Error codes that blame the record itself. After any other error, the handler may just not be registered yet."""
+REMOVED_SERVICE_ADVICE = (
+    "the subscription was edited, but this record and later ones may have reached the earlier handler. Deploy that "
+    "again until the readers have passed them. Or stop the readers, and set the offset from which the edit applies "
+    "with kafka-consumer-groups --reset-offsets"
+)
 
 
 class _Delivery(msgspec.Struct):
@@ -105,7 +110,7 @@ class TopicReader:
         self._bookmarks = Bookmarks(subscription.name, cluster.sync_bookmarks)
         self._group_blocker = Blocker(subscription.name)
         self._paused: set[TopicPartitionId] = set()
-        self._refused: dict[TopicPartitionId, IngressError] = {}  # why feeds have begun to wait at a record
+        self._refused: dict[TopicPartitionId, tuple[int, IngressError]] = {}  # where and why feeds have begun to wait
         self._has_warned_of_prefix = False
         self._member: GroupMember | None = None
         self._records = self._refusals = self._lost = 0
@@ -189,6 +194,7 @@ class TopicReader:
         for warning in group_warnings(self.subscription, self._properties, others):
             logger.warning("%s: %s", self.subscription.source, warning)
         keyed = await self._cluster.is_keyed(self.subscription.sink.service, self._blocker)
+        await self._claim_group(await thread.run(member.cluster_id))
         await thread.run(member.join)
         return Route.of(self.subscription, keyed=keyed)
 
@@ -207,6 +213,16 @@ class TopicReader:
                 if silent := [each for each in lost if waited_ms > REPORT_WAIT_MS or not each.HasField("silent_ms")]:
                     self._group_blocker.set(reason_to_wait(self.subscription, silent))
             await asyncio.sleep(RETRY_SECONDS)
+
+    async def _claim_group(self, kafka_cluster: str) -> None:
+        """Wait until no other namespace holds the group."""
+        bookmarks = self._bookmarks
+        bookmarks.kafka_cluster = kafka_cluster
+        while not bookmarks.is_restored and (await bookmarks.exchange({}) is None or bookmarks.group_holder):
+            if bookmarks.group_holder:
+                self._group_blocker.set(reason_not_to_share(self.subscription, bookmarks.group_holder))
+            await asyncio.sleep(RETRY_SECONDS)
+        self._group_blocker.clear()
 
     async def _leave(self, thread: WorkerThread, member: GroupMember) -> None:
         """Save the bookmarks before leaving the group, so that the next reader finds them."""
@@ -242,17 +258,25 @@ class TopicReader:
                     await asyncio.sleep(RETRY_SECONDS)
 
     async def _end_refused_handovers(self, thread: WorkerThread, member: GroupMember, route: Route) -> None:
-        """Apply an edit from the record that the earlier route refuses: the edit may be the remedy for that."""
+        """Apply an edit from the record that the earlier route refuses: the edit may be the remedy for that.
+
+        A missing handler also refuses the records that it has accepted before, so there must be proof that it has not.
+        """
         while self._refused:
-            tp, error = self._refused.popitem()
+            tp, (offset, error) = self._refused.popitem()
             delivery = self._feeds[tp]
+            if error.code == NOT_FOUND and not (
+                offset > delivery.feed.uncertain and await thread.run(member.note_missing_handler, tp, offset)
+            ):
+                continue
             if delivery.route != route and delivery.feed.blocker.message:
                 await delivery.feed.close()
                 await thread.run(member.end_handover, tp)
                 logger.warning(
-                    "%s: the record at offset %d is refused (%s), so the edit applies from there. If that handler "
-                    "had accepted it before, the records that were in flight may be repeated or skipped",
-                    delivery.feed.blocker.subject, delivery.feed.position, one_line(error.message),
+                    "%s: the record at offset %d is refused (%s), so the edit applies from there%s",
+                    delivery.feed.blocker.subject, offset, one_line(error.message),
+                    "" if error.code == NOT_FOUND else ". If that handler had accepted it before, the records that "
+                    "were in flight may be repeated or skipped",
                 )  # fmt: skip
 
     def _position(self, tp: TopicPartitionId, name: str) -> int | None:
@@ -297,10 +321,12 @@ class TopicReader:
 
     def _on_refusal(
         self, tp: TopicPartitionId, route: Route, record: pb.IngestRecord, error: IngressError
-    ) -> pb.IngestRecord | None:
+    ) -> pb.IngestRecord | Retry | None:
         replacement = self._replacement(route.refused, record, error)
         if replacement is record and error.code in (*RECORD_ERROR_CODES, NOT_FOUND):
-            self._refused[tp] = error
+            self._refused[tp] = record.offset, error
+            if error.code == NOT_FOUND and route.sink != self.subscription.sink:
+                return Retry(f"record at offset {record.offset}: {REMOVED_SERVICE_ADVICE} ({error.message})")
         return replacement
 
     def _replacement(

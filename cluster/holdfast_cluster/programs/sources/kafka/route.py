@@ -5,7 +5,7 @@ only in the partition of its service and key. If an edit changes either, a recor
 start a second invocation, or be taken for a duplicate in a partition that has seen a later one. So the bookmark of each
 Kafka partition names its route, and in a *handover* the records that may have been sent take that earlier route again.
 If the reader was killed, those are all records that were written until the next reader started. If the earlier service
-is gone, the edit applies at once, with a warning.
+is gone, the handover waits for it, unless a reader has seen it gone before any of those records was accepted.
 """
 
 from __future__ import annotations

@@ -153,11 +153,8 @@ class Placement:
 
     @property
     def needs_earlier_calls(self) -> bool:
-        return self._seen.earlier is None and (not self._position or (self._is_repeated and self._may_have_moved))
-
-    @property
-    def _may_have_moved(self) -> bool:
-        return self.call.has_rows or bool(self.call.record.contents)
+        has_objects = self.call.has_rows or bool(self.call.record.contents)
+        return self._seen.earlier is None and (not self._position or (self._is_repeated and has_objects))
 
     async def read_earlier_calls(self, read: ReadRecords, fence: Callable[[str], Awaitable[bool]]) -> EarlierCalls:
         """``fence`` keeps earlier attempts from committing a reference, or returns False if it is too late."""
@@ -201,7 +198,7 @@ class Placement:
         if (earlier := self._seen.earlier) is None:
             return None
         if self._position:
-            if self._may_have_moved and earlier.has_moved(self.call, self._position):
+            if (self.call.has_rows or earlier.telling) and earlier.has_moved(self.call, self._position):
                 raise self._mixed_up() if earlier.telling else self._moved()
             return None
         if (reference := earlier.find(self.call)) is None and earlier.may_include(self.call):

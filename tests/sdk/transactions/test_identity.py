@@ -427,6 +427,14 @@ async def test_an_item_that_looks_like_a_failed_one_is_not_written_again_in_its_
         await bank.expect([2], pause="objects that have no key")
 
 
+@pytest.mark.parametrize("order", [[1, 2], [1, 1]])
+async def test_a_failed_item_that_looks_like_a_later_one_is_tried_again(shop, order):
+    bank = Bank(shop, order, order, argument=Line)
+    bank.declined = [1]
+    async with bank.running():
+        await bank.expect(order)
+
+
 @pytest.mark.parametrize("form", LOOK_ALIKES)
 async def test_items_that_look_alike_need_no_identity_in_a_stable_order(shop, form):
     bank, client = Bank(shop, [1], [1, 2], [1, 2, 3], argument=LOOK_ALIKES[form]), Line("client")

@@ -17,7 +17,13 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import left_calls, standing_work
 from holdfast_partition_processor.machine.events import waits
-from holdfast_partition_processor.machine.invocation import failed_steps, lifecycle, references, workflow_updates
+from holdfast_partition_processor.machine.invocation import (
+    failed_steps,
+    lifecycle,
+    references,
+    suspension,
+    workflow_updates,
+)
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate
 from holdfast_partition_processor.machine.journal import large_reads, list_reads, readings, step_records
 from holdfast_partition_processor.machine.journal.notification import key_of
@@ -64,6 +70,7 @@ def apply_checkpoint(context: ApplyContext, update: InvocationUpdate, message: e
     failed_steps.delete_rows(context, update)
     standing_work.record_checkpoint(context, update, message.standing_work)
     original_input.keep_digest(context, update)
+    suspension.note_awaited(context, update, ())
     context.storage.delete_group(t.JOURNAL, update.sub)
     context.storage.delete_group(t.COMPLETED_COMMANDS, update.sub)
     context.storage.put(t.JOURNAL, update.sub, _INDEX_0, Frame(raw, context.now_ms))

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import left_threads, sharing, thread_ends
-from holdfast_partition_processor.machine.invocation import failed_steps, lifecycle, workflow_updates
+from holdfast_partition_processor.machine.invocation import failed_steps, lifecycle, suspension, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.objects import lists, locks, state_expiry
 from holdfast_partition_processor.machine.objects.state_version import state_version
@@ -144,6 +144,8 @@ def apply_resume(context: ApplyContext, command: c.ResumeInvocation) -> None:
 
 def _resume(context: ApplyContext, update: InvocationUpdate, deployment: str) -> Outcome:
     """Resume the invocation, on ``deployment`` unless that is empty. Return the outcome for the operator."""
+    if deployment:
+        suspension.forget_awaited(context, update)
     match update.row.status:
         case Status.SCHEDULED | Status.INBOXED:
             ahead = left_threads.run_ahead_of(context.storage, update.row)

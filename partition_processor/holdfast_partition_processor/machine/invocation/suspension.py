@@ -32,6 +32,7 @@ from holdfast_partition_processor.machine.journal.notification import (
     signal_key,
 )
 from holdfast_partition_processor.model import tables as t
+from holdfast_partition_processor.model.cluster.release import AWAITED_SIGNALS_FORMAT
 from holdfast_partition_processor.model.frame_body import InvalidCommand, InvalidFrame, decode
 from holdfast_partition_processor.model.invocation import Combination, Expected, Waiting
 from holdfast_proto import protocol_pb2 as pb
@@ -144,6 +145,19 @@ def remaining_after(waiting: Waiting, keys: list[bytes], frames: list[bytes]) ->
     awaited = [completion_key(number) for number in waiting.completions]
     awaited += _signal_keys(waiting)
     return waiting if set(keys).isdisjoint(awaited) else None
+
+
+def note_awaited(context: ApplyContext, update: InvocationUpdate, signals: tuple[str, ...]) -> None:
+    """Record the named signals that the handler has waited for after its last command. No journal entry shows them."""
+    if (signals or update.row.extras is not None) and context.format >= AWAITED_SIGNALS_FORMAT:
+        update.row = update.row.with_extras(awaited_signals=signals, awaited_after=update.commands if signals else 0)
+
+
+def forget_awaited(context: ApplyContext, update: InvocationUpdate) -> None:
+    """Let the next attempt go on without the waits of the last one."""
+    if context.format >= AWAITED_SIGNALS_FORMAT:
+        update.row = replace(update.row, waiting=None)
+        note_awaited(context, update, ())
 
 
 def is_cancelled_meanwhile(context: ApplyContext, update: InvocationUpdate) -> bool:

@@ -53,7 +53,6 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import AbortAttempt, EffectsStored
 from holdfast_partition_processor.model.cluster.release import (
-    AWAITED_SIGNALS_FORMAT,
     ENDINGS_FORMAT,
     FRAME_FORMATS,
     INVALID_COMMANDS_FORMAT,
@@ -285,8 +284,8 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
         return
     lifecycle.note_detached_steps(update, command.steps_may_run)
     last_words.note_failed_attempt(context, update, command)
-    if command.awaited_signals and context.format >= AWAITED_SIGNALS_FORMAT:
-        update.row = update.row.with_extras(awaited_signals=command.awaited_signals, awaited_after=update.commands)
+    if command.awaited_signals:
+        suspension.note_awaited(context, update, command.awaited_signals)
     if command.refunds_start:
         update.row = reservations.refund(context, update.row)
     if command.suspension and isinstance(command.then, c.Retry):  # The steps' failures are recorded already.

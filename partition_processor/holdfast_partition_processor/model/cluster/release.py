@@ -254,7 +254,7 @@ DECLARATIONS_FORMAT = 8
 CODEC_MARKS_FORMAT = 8
 """From this format on, no node registers a deployment without noting its codec; see `catalog.codecs`."""
 AWAITED_SIGNALS_FORMAT = 8
-"""From this format on, a row keeps the signals that a lost attempt was waiting for, for the check of a move."""
+"""From this format on, a row keeps the signals that its last attempt was waiting for, so that other code is checked."""
 DROPPED_STARTS_FORMAT = 8
 """From this format on, a row records that its key has dropped a start; see `machine.invocation.dropped_starts`."""
 LASTING_KEYS_FORMAT = 8
@@ -303,7 +303,7 @@ WAITING_CHANGES = (
     "`except TerminalError` does not catch the unknown outcome of a step or a commit.",
     "A reset that would repeat a step which began and has no outcome needs force.",
     "An update, a batch, a failure handler, a checkpoint and a handler's `or_start` wait for code that fits.",
-    "A release that removes a wait for a signal strands its invocations even if their worker was killed.",
+    "A release that removes a wait for a signal stops its invocations, also after a kill or in place.",
 )
 """What operators are told about the features and fixes that need the newest format, or its rules."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -115,3 +116,9 @@ class Completions(msgspec.Struct, eq=False):
         self.timers.clear()
         if self._list_items is not None:  # Writing a struct's field is slow.
             self._list_items = None
+
+
+@lru_cache(maxsize=1_024)
+def acknowledged_step(body: bytes) -> int:
+    """Return the completion id in a ProposeRunCompletionAck. All invocations receive the same few."""
+    return pb.Notification.FromString(body).completion_id  # Both messages have it in field 1.

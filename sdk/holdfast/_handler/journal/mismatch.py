@@ -18,7 +18,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.endpoint_pb2 import NewerField
 from holdfast_proto.features.endings import DEADLINE_HEADER
 from holdfast_proto.features.passed_headers import PASSED_HEADER, SAGA_HEADER
-from holdfast_proto.features.workflow_messages import START_HEADER, start_body
+from holdfast_proto.features.workflow_messages import START_HEADER, UPDATE_SIGNAL, start_body
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, HANDLER_COMMANDS, PATCHED, TRAITS
 from holdfast_proto.values.declarations import Field, parse_declaration
@@ -314,6 +314,14 @@ def explain_missing(invocation_id: str, what: str) -> Mismatch:
     """Explain that the journal holds ``what``, but the code did not issue it."""
     difference = f"The journal of {invocation_id} has recorded {what} that the code does not issue any more."
     return Mismatch((difference,), cause=f"the code does not issue {what}")
+
+
+def explain_skipped_wait(invocation_id: str, name: str) -> Mismatch:
+    """Explain that the code has passed the place where an earlier attempt was waiting for this signal."""
+    what = "updates" if name == UPDATE_SIGNAL else f'signal "{name}"'
+    difference = f"{invocation_id} was waiting for {what}, which the code does not wait for there any more."
+    advice = "To let it go on without that wait, run `holdfast invocations resume ID --on latest`."
+    return Mismatch((difference,), cause=f"the code does not wait for {what} any more", advice=(advice,))
 
 
 _ADVICE = (

@@ -62,6 +62,10 @@ class NamedSignals:
         self._created_at = -1  # `Journal.delivered` when the latest future was created.
         self._untouched: set[int] = set()  # The futures created then that the handler has not awaited or inspected.
 
+    @property
+    def has_futures(self) -> bool:
+        return self._futures > 0
+
     def add_future(self, waiter: SignalWaiter, delivered: int) -> None:
         self._futures += 1
         if delivered != self._created_at:
@@ -246,6 +250,9 @@ class Signals:
     @property
     def has_asked_for_updates(self) -> bool:
         return self._update_waiter is not None and self._update_waiter.has_opened
+
+    def has_asked_for(self, name: str) -> bool:
+        return self.has_asked_for_updates if name == UPDATE_SIGNAL else self._of_name(name).has_futures
 
     def watch_promise(self, completion_id: int, waiter: AnswerWaiter, name: str | None) -> None:
         """Tell the node in the end if the handler has not read the result of this wait for a promise.

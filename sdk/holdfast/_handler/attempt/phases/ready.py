@@ -68,6 +68,8 @@ class Ready(Loaded):
             ]
             journal.allow_lacked_fields(invocation.newer_fields)
             invocation.retired_fields = frozenset((each.type, each.name) for each in lost if each.is_retired)
+        if opening.attempt != 1 and opening.awaited_signals:
+            journal.require_waits(opening.awaited_signals)
         if opening.awakeables:
             journal.number_awakeables_from(opening.awakeables)
         clock = HandlerClock(journal, environment.clock)

@@ -159,7 +159,7 @@ class Running(Loaded):
             has_adopted = attempt.may_adopt and continue_earlier_steps(attempt, core, outcome)
             if attempt.out.emitter is not None:
                 attempt.out.emitter.flush()
-            if journal.commands_left and outcome is None:
+            if (journal.commands_left or journal.earlier_waits) and outcome is None:
                 journal.check_all_issued(ends=False)
             if (after_replay := core.after_replay) is not None:
                 core.after_replay = None

@@ -173,6 +173,12 @@ def test_a_plain_event_beside_a_service_without_a_codec(coded: str, token: Any, 
         check_event(catalog, "paid", b'"4242"', lacks_codec=True, audience=audience, readers=readers)
 
 
+def test_a_plain_event_is_refused_for_a_subscriber_with_a_codec_that_ignores_its_value() -> None:
+    catalog = catalog_of(coded={"shop"}, plain={"mail"}, subscribers={"paid": [("shop", "ship")]})
+    with pytest.raises(Refusal, match="shop"):
+        check_event(catalog, "paid", b'"4242"', lacks_codec=True, audience=Audience(False, None), readers=[])
+
+
 def test_only_an_sdk_that_reports_codecs_is_known_to_lack_one() -> None:
     def lacks(sdk: str) -> bool:
         return codecs.lacks_codec(cast("Any", SimpleNamespace(sdk=sdk, metadata=())))

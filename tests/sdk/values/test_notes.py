@@ -186,3 +186,9 @@ def test_datetime_keeps_its_offset_if_the_zone_does_not_fit(zone):
 def test_damaged_note_is_an_invalid_value(note):
     with pytest.raises(InvalidValue, match="damaged"):
         serde_for(dict).deserialize(with_note(b"{}", note))
+
+
+def test_note_that_no_reader_would_unpack_is_refused(monkeypatch):
+    monkeypatch.setattr("holdfast._values.notes.NOTE_BYTES_MAX", 100)
+    with pytest.raises(InvalidValue, match="keys of different types"):
+        serde_for(dict).serialize({"text": 0, **dict.fromkeys(range(100), 0)})

@@ -1,7 +1,7 @@
 """A value that its type leaves open is refused if JSON changes it. Under earlier rules it gets one warning."""
 
 from collections import Counter, OrderedDict, defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import date
 from decimal import Decimal
 from typing import Any, Generic, TypedDict, TypeVar
@@ -189,3 +189,11 @@ async def test_a_replay_takes_the_path_of_the_release_that_began_the_invocation(
 
     async with Engine([made]) as engine:
         assert await engine.call(target) == outcome
+
+
+def test_json_of_a_step_may_not_lose_fields_even_where_conversions_are_tolerated():
+    base = make_dataclass("Base", [])
+    value = make_dataclass("Gift", ["to"], bases=(base,))("Ada")
+    mode = Mode(refuses_losses=False, checks_changes=False, step_function=len)
+    with in_mode(lambda _: mode), pytest.raises(InvalidValue, match="is read as Base"):
+        as_serde(base).serialize(value)

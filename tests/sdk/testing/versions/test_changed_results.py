@@ -149,6 +149,31 @@ async def test_a_recorded_result_is_not_read_in_another_form(old, value, new):
         assert await sent.result() == repr(value)
 
 
+async def test_bytes_that_only_begin_like_text_are_read_after_a_release_of_both_sides():
+    def releasing(kind: Any, value: Any) -> tuple[Service, Any]:
+        shop = Service("shop")
+
+        @shop.handler
+        async def export(ctx: Context) -> kind:
+            await ctx.sleep("1h")
+            return value
+
+        @shop.handler
+        async def buy(ctx: Context) -> str:
+            return repr(await ctx.call(export))
+
+        return shop, buy
+
+    shop, buy = releasing(str, "")
+    async with Engine([shop]) as engine:
+        sent = await engine.send(buy)
+        await engine.advance(5)
+        await engine.deploy([releasing(bytes, b'"a","b"')[0]], take_over=True)
+        await engine.advance("1h")
+        assert (await engine.status(sent.id)).last_failure is None
+        assert await sent.result() == repr(b'"a","b"')
+
+
 async def test_only_a_sender_that_expects_another_form_is_stopped():
     (prices, quote), stub = callee(str, "abcd"), callee(bytes)[1]
     async with Engine([prices]) as engine:

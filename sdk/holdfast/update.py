@@ -53,9 +53,10 @@ class Update(Keyed[P, R_co], Generic[V, P, R_co]):
         An update behind a waiting one may depend on that one, so it waits even if its validator refuses it. It is
         rejected if the next stage alone makes it valid.
 
-        A checkpoint keeps the latest variables if they have a type hint, fit into 64 KiB of JSON, and are equal when
-        read back. Otherwise only a repeat of one of the latest 100 accepted updates can be refused until the next stage
-        opens. For that, the validator is asked about those again before each checkpoint.
+        A checkpoint keeps those attributes or items of the latest variables that fit into 64 KiB of JSON, and are equal
+        when read back. A local class must be named in a type hint. If the validator needs anything else, only a repeat
+        of one of the latest 100 accepted updates can be refused until the next stage opens. For that, the validator is
+        asked about those again before each checkpoint.
 
         It runs before the update's interceptors. Holdfast discards a validator's changes to the variables, but notices
         them only while the variables are smaller than 64 KiB.

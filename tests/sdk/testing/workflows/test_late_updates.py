@@ -6,9 +6,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
+from pydantic import BaseModel, Field
 
 from holdfast import TerminalError, Workflow, WorkflowContext
 from holdfast._handler.features.updates.latest_variables import Latest, decode_latest, encode_latest
+from holdfast._values.placeholder import Placeholder
 from holdfast.testing import Engine
 from holdfast_partition_processor.model.cluster.release import SDK_RULES_BY_FORMAT
 from tests.sdk.testing.scrambled_codec import Scrambled, stored_bytes
@@ -361,8 +363,9 @@ async def test_a_second_click_is_refused_after_a_checkpoint_whatever_the_variabl
         return await ctx.checkpoint(False) if is_first else review.by
 
     def undecided(review, who):
-        if who in review.by:
-            raise TerminalError(reason, code=409)
+        with review.lock:
+            if who in review.by:
+                raise TerminalError(reason, code=409)
 
     loan = Loan(main, undecided)
     async with Engine([loan.workflow]) as engine:
@@ -385,6 +388,68 @@ async def test_a_second_approver_does_not_approve_the_stage_after_a_checkpoint()
         assert await code_of(engine.call(loan.approve["k"], "bob", timeout=5)) == 400
 
 
+@dataclass(slots=True)
+class Locked:
+    by: set[str] = field(default_factory=set)
+    lock: Any = field(default_factory=threading.Lock)
+
+
+class LockedModel(BaseModel):
+    by: list[str] = []
+    lock: Any = Field(default_factory=threading.Lock)
+
+
+def is_first(review, who):
+    return not (review["by"] if type(review) is dict else review.by)
+
+
+def is_first_under_lock(review, who):
+    with review.lock:
+        return not review.by
+
+
+@pytest.mark.parametrize("checkpoints", [1, 2])
+@pytest.mark.parametrize(
+    ("create", "validator"),
+    [
+        *((each, is_first) for each in (Unstorable, Locked, LockedModel, Review)),
+        (lambda: {"by": [], "lock": threading.Lock()}, is_first),
+        (Unstorable, is_first_under_lock),
+    ],
+)
+async def test_a_validator_gets_the_parts_of_the_variables_that_a_checkpoint_can_store(
+    create: Any, validator: Any, checkpoints: int
+) -> None:
+    workflow = Workflow("loan")
+
+    @workflow.main
+    async def run(ctx: WorkflowContext, round: int) -> list[str]:
+        if 0 < round < checkpoints:
+            await ctx.checkpoint(round + 1)
+        await ctx.sleep(DAY if round else 0)
+        review = create()
+        by = review["by"] if type(review) is dict else review.by
+        await ctx.handle_updates(review, until=lambda: by)
+        return list(by) if round else await ctx.checkpoint(1)
+
+    @workflow.update
+    def approve(ctx, review, who: str) -> None:
+        by = review["by"] if type(review) is dict else review.by
+        (by.add if type(by) is set else by.append)(who)
+
+    approve.validator(validator)
+    async with Engine([workflow]) as engine:
+        sent = await engine.send(run["k"], 0)
+        await engine.call(approve["k"], "ann")
+        await engine.advance("1h")
+        assert await code_of(engine.call(approve["k"], "ann", timeout=5)) == 400
+        if validator is is_first:  # The other gives no verdict, so the update waits.
+            assert await code_of(engine.call(approve["k"], "bob", timeout=5)) == 400
+            await engine.advance(DAY)
+        await engine.call(approve["k"], "eve", timeout=None)
+        assert await sent.result() == ["eve"]
+
+
 def test_variables_are_carried_only_if_they_come_back_the_same() -> None:
     @dataclass
     class Renamed:
@@ -400,7 +465,10 @@ def test_variables_are_carried_only_if_they_come_back_the_same() -> None:
 
     assert decode_latest(updates, carried(Review(["ann"])), context)["approve"].variables == Review(["ann"])
     assert not decode_latest(Loan(tranches, renamed).run.definition.updates, carried(Review(["ann"])), context)
-    assert not any(carried(Review(by)) for by in (("ann",), [object()], ["a" * 70_000]))
+    assert decode_latest(updates, carried(Review(("ann",))), context)["approve"].variables == Review(("ann",))
+    assert not decode_latest(Loan(tranches, renamed).run.definition.updates, carried(Review(("ann",))), context)
+    for by in ([object()], ["a" * 70_000]):
+        assert type(decode_latest(updates, carried(Review(by)), context)["approve"].variables.by) is Placeholder
 
 
 async def paid_then_checkpointed(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:

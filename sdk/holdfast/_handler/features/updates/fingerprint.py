@@ -11,6 +11,8 @@ from typing import Any, cast
 
 import msgspec
 
+from holdfast._values.placeholder import Placeholder
+
 
 class _Buffer:
     def __init__(self, bytes_max: int) -> None:
@@ -51,6 +53,8 @@ def snapshot(value: object, bytes_max: int) -> bytes | None:
 
 def _attributes(value: object) -> object:
     """Stand in for an object that msgspec does not know."""
+    if type(value) is Placeholder:
+        return None
     if isinstance(value, deque):
         return list(cast("deque[object]", value))
     return dict(vars(value)) if hasattr(value, "__dict__") and not callable(value) else id(value)

@@ -1,6 +1,6 @@
 """What a checkpoint carries over about updates, so that a late one does not count for the next stage.
 
-That is the validators' variables, if JSON can hold them. In case it can't, each validator is also asked beforehand
+That is the validators' variables, as far as JSON can hold them. For the rest, each validator is also asked beforehand
 about a repeat of the accepted updates, which is a second click if it refuses that.
 """
 

@@ -97,6 +97,36 @@ async def f(monkeypatch):
     moving.mover.close()
 
 
+def with_canary(f):
+    canary = replace(version("new", 2), created_at_ms=1, use=c.VersionUse(share=50))
+    f.catalog, f.processes[OLD] = Catalog.of([version("old", 1), canary]), [process()]
+    f.mover.catalog_changed()
+
+
+async def meet_other_version(f):
+    row = f.processor.invocation(invocation_id(1))
+    failure = c.Failure(mover.NEWER_FIELD, "it does not fit")
+    await f.apply(c.AttemptFailed(row.id, row.attempt, failure, c.Retry(10**9)))
+    await f.reviews()
+
+
+async def test_a_run_that_fits_neither_the_canary_nor_the_version_in_use_moves_only_once(f):
+    with_canary(f)
+    await f.apply(invoke(1), c.Effects(invocation_id(1), 1, (RUN,), "dp_new"))
+    await meet_other_version(f)
+    await until(lambda: f.pin(1) == "dp_old")
+    await meet_other_version(f)
+    assert f.pin(1) == "dp_old"
+    await until(lambda: f.mover.stay_of(invocation_id(1)))
+
+
+async def test_an_input_that_waits_beside_a_canary_is_left_to_its_retries(f):
+    with_canary(f)
+    await f.apply(invoke(1))
+    await meet_other_version(f)
+    assert f.processor.invocation(invocation_id(1)).retry_count == 1
+
+
 async def test_nothing_moves_while_the_cluster_is_paused(f):
     f.processes[NEW] = []
     await f.lose_attempt(1)

@@ -94,3 +94,27 @@ async def test_a_list_of_records_from_another_release_waits():
 def test_no_declaration_is_stored_while_a_replica_of_the_previous_release_would_drop_it():
     stored = [ApplyContext.declaration_to_store(SimpleNamespace(format=each), "Order;1") for each in (7, 8)]
     assert stored == ["", "Order;1"]
+
+
+async def test_a_run_that_has_used_a_message_does_not_go_on_in_a_release_that_would_lose_its_field():
+    change = CHANGES["renamed field"]
+    shop = Shop(type(change.value))
+    async with Engine([shop.service]) as engine:
+        run = await shop.start(engine, "signal")
+        await shop.send(change.value)
+        await engine.settle()
+        await engine.deploy([Shop(change.reader).service], take_over=True)
+        await engine.advance("2h")
+        assert "`rebate`" in (await engine.status(run.id)).last_failure
+
+
+async def test_a_message_that_was_set_aside_does_not_wait_once_the_reader_has_its_class():
+    shop, note = Shop(), make_dataclass("Order", [("cents", str)])("many")
+    kind = CHANGES["added field"].reader
+    async with Engine([shop.service]) as engine:
+        run = await send(engine, shop, None, "signal", "client", note)
+        await engine.deploy([Shop(kind).service], take_over=True)
+        await engine.signal(run.id, "decision", kind(5))
+        await engine.advance("2h")
+        assert (await engine.status(run.id)).status == "succeeded"
+        assert await run.result() == repr(kind(5))

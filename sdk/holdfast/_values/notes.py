@@ -316,11 +316,11 @@ def _note_of_dict(value: Any, outer: set[int]) -> _Note:
         return None if _need_no_notes(value.values()) else _joined("", value.items(), outer)
     if {int}.issuperset(map(type, value)):
         return _Members("i") if _need_no_notes(value.values()) else _joined("i", value.items(), outer)
-    codes = {_key_text(key): _key_code(key) for key in value}
+    codes = {key_text(key): _key_code(key) for key in value}
     if len(codes) < len(value):
         if not MODE.get().refuses_losses:
             return None
-        twice = Counter(map(_key_text, value)).most_common(1)[0][0]
+        twice = Counter(map(key_text, value)).most_common(1)[0][0]
         raise LossyValue(
             f"a dict has the key {twice[:60]} both as text and as another type, and JSON would keep only one. If it "
             "was read with text as its keys, declare their type, as in dict[int, int]"
@@ -340,14 +340,15 @@ def _joined(keys: _ByKey, members: Iterable[tuple[Any, Any]], outer: set[int]) -
     if not any(notes.values()):
         return _Members(keys) if keys else None
     [(usual, _)] = Counter(notes.values()).most_common(1)
-    return _Members(keys, usual, tuple((_key_text(name), note) for name, note in notes.items() if note != usual))
+    return _Members(keys, usual, tuple((key_text(name), note) for name, note in notes.items() if note != usual))
 
 
 def _key_code(key: Any) -> str:
     return next((code for code, kind in _KEY_CLASSES.items() if isinstance(key, kind)), "")
 
 
-def _key_text(key: Any) -> str:
+def key_text(key: Any) -> str:
+    """Return the name that a key has in JSON."""
     if key.__class__ is str or key.__class__ is int:
         return str(key)
     try:
@@ -403,7 +404,7 @@ def _restored(value: Any, hint: Any, note: _Note) -> Any:
 
 def _restored_members(members: Iterable[tuple[Any, Any]], hint: Any, note: _Members) -> list[Any]:
     others, usual = dict(note.others), note.usual
-    notes = ((name, each, others.get(_key_text(name), usual) if others else usual) for name, each in members)
+    notes = ((name, each, others.get(key_text(name), usual) if others else usual) for name, each in members)
     return [_restored(each, _member_hint(hint, name), own) for name, each, own in notes]
 
 
@@ -418,7 +419,7 @@ def _restore_dict(value: Any, hint: Any, note: _Members) -> None:
     keys = _converted_keys(value, note.keys) if note.keys and has_open_keys(hint) else None
     if note.key_zones:
         usual, zones = (note.key_zones, {}) if isinstance(note.key_zones, str) else (None, dict(note.key_zones))
-        keys = [_restored(key, None, usual or zones.get(_key_text(key))) for key in keys or value]
+        keys = [_restored(key, None, usual or zones.get(key_text(key))) for key in keys or value]
     if keys is not None:
         members = dict(zip(keys, value.values(), strict=True))
         value.clear()

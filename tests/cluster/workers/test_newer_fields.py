@@ -7,11 +7,14 @@ from typing import TypedDict
 
 import pydantic
 import pytest
+from msgspec.structs import replace
 from pydantic.alias_generators import to_camel
 
 from holdfast import Client, Context, ObjectContext, RetryPolicy, Service, VirtualObject, Workflow, WorkflowContext
 from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
 from holdfast._serving.worker.named_types import named_types
+from holdfast_partition_processor.catalog.newer_fields import declaring, field_history, loss_notes
+from holdfast_partition_processor.model import command as c
 from holdfast_proto import endpoint_pb2 as ep
 from tests.cluster.real_node import start_node
 from tests.cluster.workers.helpers import command, soon, worker
@@ -326,6 +329,23 @@ def test_a_worker_declares_the_types_that_its_code_names_without_their_texts():
     check_fields(fields, b'{"name": "tea", "password": "hunter2"}', OLD("tea"))
     with pytest.raises(DroppedField):
         check_fields(fields, b'{"name": "tea", "password": "other"}', OLD("tea"))
+
+
+@pytest.mark.parametrize("names", [("balance",), ("balance", "credit")])
+def test_the_note_on_a_lost_field_is_left_out_if_an_alias_reads_it(names):
+    def version(kind, *earlier):
+        async def handler(ctx):
+            return await ctx.get("wallet", kind)
+
+        new = c.Deployment("dp", "worker://shop", 0, "", 6, 6, (), (), declaring((), named_types([handler])))
+        return replace(new, metadata=(*new.metadata, *field_history(earlier, earlier, new, 1)))
+
+    def wallet(**fields):
+        return pydantic.create_model("Wallet", __module__=__name__, **fields)
+
+    old = version(wallet(credit=(int, 0)))
+    new = version(wallet(balance=(int, pydantic.Field(0, validation_alias=pydantic.AliasChoices(*names)))), old)
+    assert any("`credit`" in each for each in loss_notes([old], new)) == ("credit" not in names)
 
 
 def test_the_error_for_a_typed_dict_does_not_name_another_type():

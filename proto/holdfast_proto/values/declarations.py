@@ -18,6 +18,7 @@ A declaration consists of parts with semicolons between them::
     /Card,Voucher each union of several classes
     <Gold,Card    each of its members that is a subclass of another
     >text         the form in which the sender reads the result, if its type has only text or only bytes
+    !Veto,Vote    each of its members that has the fields of a later one, which therefore can't be written
     ?             the marks `ANSWERED`, `FOR_ANY_READER` and `UNLISTED_FIELDS`
 
 A message has a declaration for each of its classes, whose name is the shape, with `NEXT_CLASS` between them.
@@ -60,6 +61,7 @@ UNIONS_CHARACTERS_MAX = 2_048
 DECLARATION_CHARACTERS_MAX = 8_192
 """The longest declaration that a node takes from a sender, since it caches them."""
 _DEFAULT, _CLASS, _FIELD, _ARRAY, _VARIADIC, _BYTES, _VALIDATORS, _UNION, _BASE, _SETS, _SPELLED = ",:.[@^#/<&%"
+_TWINS = "!"
 _DIGEST = re.compile(r"(?<=;)[0-9a-f]{8}(?=;|$)")
 
 
@@ -103,13 +105,15 @@ class Declaration(NamedTuple):
     """The names of the classes in each union that has several."""
     bases: frozenset[tuple[str, ...]]
     """The name of each member of a union that is a subclass of another member, and the name of that."""
+    twins: frozenset[tuple[str, ...]]
+    """The name of each member of a union whose JSON can't be told from that of a later member, and the name of that."""
     spelled: frozenset[tuple[str, str]]
     """The class and the name in JSON of each field whose bytes are written as the text that they spell."""
 
     @property
     def types(self) -> tuple[object, ...]:
         """A value that is equal for two declarations that accept and read the same bodies."""
-        return self.digest, self.arrays, self.validators, self.variadics, self.sets, self.spelled
+        return self.digest, self.arrays, self.validators, self.variadics, self.sets, self.spelled, self.twins
 
     @property
     def only_name(self) -> str:
@@ -175,10 +179,11 @@ def array_parts(arrays: Iterable[tuple[str, Iterable[str]]]) -> str:
     return "".join(f"{SEPARATOR}{_ARRAY}{quote(kind)}={','.join(names)}" for kind, names in arrays)
 
 
-def union_parts(unions: Iterable[Iterable[str]], bases: Iterable[tuple[str, str]]) -> str:
+def union_parts(unions: Iterable[Iterable[str]], bases: Iterable[Iterable[str]], twins: Iterable[Iterable[str]]) -> str:
     """The arguments are as in `Declaration`."""
     parts = {_UNION + ",".join(map(quote, sorted(each))) for each in unions}
     parts |= {_BASE + ",".join(map(quote, each)) for each in bases}
+    parts |= {_TWINS + ",".join(map(quote, each)) for each in twins}
     return "".join(SEPARATOR + part for part in sorted(parts))
 
 
@@ -244,6 +249,7 @@ def parse_declaration(text: str, shape: str = "") -> Declaration:
         has_unlisted_fields=UNLISTED_FIELDS in marks or is_earlier,
         unions=frozenset(map(frozenset, _name_lists(parts[1:], _UNION))),
         bases=frozenset(_name_lists(parts[1:], _BASE)),
+        twins=frozenset(_name_lists(parts[1:], _TWINS)),
         spelled=frozenset((each[0], each[-1]) for each in _name_lists(parts[1:], _SPELLED)),
     )
 
@@ -253,7 +259,7 @@ def _name_lists(parts: Iterable[str], mark: str) -> list[tuple[str, ...]]:
 
 
 def classes_of_message(text: str) -> list[Declaration]:
-    """Return the declaration of each class in a message. One without a name has the unions of the sender's type."""
+    """Return the declaration of each class in a message. One without a name describes the sender's whole type."""
     return [parse_declaration(each) for each in text.split(NEXT_CLASS) if each]
 
 
@@ -292,6 +298,7 @@ def is_from_other_release(classes: Sequence[Declaration], releases: Mapping[str,
 
 def _release_of(declaration: Declaration) -> str:
     layout = array_parts(sorted(declaration.arrays)) + spelled_parts(declaration.spelled)
+    layout += union_parts((), (), declaration.twins)
     return declaration.digest + layout + declaration.validators + declaration.sets
 
 

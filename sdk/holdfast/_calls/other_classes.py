@@ -13,8 +13,9 @@ from typing import Any
 
 import msgspec
 
-from holdfast._values.fields import dropped_members, json_names, objects_read, replacements
-from holdfast._values.record_unions import is_discriminated, record_unions
+from holdfast._values.changes import cached_by_class
+from holdfast._values.fields import Renaming, dropped_members, json_names, objects_read, renamings, replacements
+from holdfast._values.record_unions import is_discriminated, record_unions, twins_in
 from holdfast._values.subclasses import outermost
 from holdfast._values.type_names import title_of, without_arguments
 from holdfast_proto.values.declarations import Declaration, parse_declaration, writer_among
@@ -23,6 +24,10 @@ from holdfast_proto.values.schemas import is_default
 
 def confused_member(sender: Declaration, own: Declaration, content: bytes, value: Any) -> str | None:
     """Describe an object that ``value`` holds as one member of the sender's union, and that has another's fields."""
+    if hidden := {later: first for first, later in sorted(sender.twins - own.twins)}:
+        for read in (title_of(record.__class__) for record, _ in _objects(content, value)):
+            if read in hidden:
+                return _confusion(hidden[read], read)
     if sender.unions <= own.unions:
         return None
     fields = {name: sender.fields_of(name) for union in sender.unions for name in union}
@@ -52,6 +57,34 @@ def misread_class(classes: Sequence[Declaration], hint: Any, content: bytes, val
         if id(record) in parts and (is_other or name in _new_rivals(read, sender, own)):
             return _confusion(name, read)
     return None
+
+
+@cached_by_class
+def twins_read_by(serde: Any) -> tuple[tuple[type, type], ...]:
+    """Return the `twins_in` each union of a JSON serde's type."""
+    return tuple(pair for union in record_unions(serde.type_hint) for pair in twins_in(union))
+
+
+def hidden_twin(classes: Sequence[Declaration], serde: Any, value: Any) -> tuple[type, type] | None:
+    """Return the twins of which ``value`` holds only the first, although its message names the later one."""
+    named, read = {each.class_name for each in classes}, {each.__class__ for each in outermost(value)}
+    twins = (pair for pair in twins_read_by(serde) if title_of(pair[1]) in named)
+    return next((pair for pair in twins if pair[0] in read and pair[1] not in read), None)
+
+
+def renamed_keys(sender: Declaration, content: bytes, value: Any) -> Iterator[Renaming]:
+    """Yield the `renamings` in each record whose object none of the sender's classes has written.
+
+    This writes no part of ``value``, which would use up an iterable."""
+    kinds = {kind: sender.fields_of(kind) for kind in {without_arguments(each.type) for each in sender.fields}}
+    for record, sent in _objects(content, value):
+        if isinstance(record, Mapping) or title_of(record.__class__) in kinds:
+            continue
+        names = _names_in(sent)
+        if not any(fields <= names for fields in kinds.values()):
+            keys = names - {*json_names(record), *getattr(record.__class__, "model_computed_fields", ())}
+            found = renamings(msgspec.json.encode(sent), record, keys) if keys else ()
+            yield from (each for each in found if each.record is record)
 
 
 def _new_rivals(read: str, sender: Declaration, own: Iterable[Set[str]]) -> Set[str]:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Union, cast, get_args, get_origin, get_type_
 import msgspec
 
 from holdfast._values.changes import PYDANTIC_VALIDATORS, cached_by_class, field_names, member_hints
+from holdfast._values.classes.declared import classes_in
 from holdfast._values.fields import is_written_as, json_members
 from holdfast._values.type_names import title_of, without_arguments
 from holdfast_proto.values.schemas import KEY_KIND, SET_KIND
@@ -42,6 +43,13 @@ class _Place(NamedTuple):
 def lossy_conversion(content: bytes, value: Any, serdes: Iterable[Any], *, judges_sets: bool) -> str | None:
     """Describe a part of the JSON ``content`` that ``serdes`` have converted with a loss. The text quotes no value."""
     return next((text for kind, _, text in _losses(content, value, serdes) if judges_sets or kind not in _SETS), None)
+
+
+def lossy_plain_value(content: bytes, value: Any, serdes: Iterable[Any], *, judges_sets: bool) -> str | None:
+    """Like `lossy_conversion`, but judge only the serdes whose types have no classes."""
+    plain = [each for each in serdes if not classes_in(getattr(each, "type_hint", Any))]
+    losses = (each for each in _losses(content, value, plain) if not any(title for title, _ in each[1].fields))
+    return next((text for kind, _, text in losses if judges_sets or kind not in _SETS), None) if plain else None
 
 
 def lossy_field(content: bytes, value: Any, serde: Any, fields: Collection[tuple[str, str]]) -> str | None:
@@ -117,7 +125,7 @@ def _places_in(kind: Any) -> dict[str, _Place]:
     if "*" in coded or getattr(kind, "__pydantic_custom_init__", False):
         return {}
     places: dict[str, _Place] = {}
-    for name, (json_name, hints) in _fields_of(kind).items():
+    for name, (json_name, hints) in typed_fields(kind).items():
         if name not in coded and (classes := _classes_of(hints)) is not None:
             field = frozenset([(title_of(kind), json_name)])
             places[json_name] = _Place(f"the field `{name}`", classes, decorators is not None, field)
@@ -127,7 +135,7 @@ def _places_in(kind: Any) -> dict[str, _Place]:
 def kinds_beyond_schema(kind: Any) -> dict[str, str]:
     """Return those `Records.kinds` of a class's fields that its JSON schema may not show."""
     kinds: dict[str, str] = {}
-    for json_name, hints in _fields_of(kind).values():
+    for json_name, hints in typed_fields(kind).values():
         parts = [(get_origin(part), get_args(part)) for hint in hints for part in _outside_records(hint, [])]
         has_set = any(origin in _SETS for origin, _ in parts)
         has_keys = any(origin in (dict, Mapping) and keys and keys[0] in tuple(_CONVERTED) for origin, keys in parts)
@@ -136,7 +144,7 @@ def kinds_beyond_schema(kind: Any) -> dict[str, str]:
     return kinds
 
 
-def _fields_of(kind: Any) -> dict[str, tuple[str, list[Any]]]:
+def typed_fields(kind: Any) -> dict[str, tuple[str, list[Any]]]:
     """Return the name in JSON, the type and the annotations of each field."""
     if fields := getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None):
         return {

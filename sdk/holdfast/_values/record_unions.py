@@ -6,14 +6,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from enum import Enum
+from itertools import combinations
 from types import UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from holdfast._values.changes import field_names, member_hints
+from holdfast._values.changes import field_names, member_hints, runs_own_code
 from holdfast._values.classes.objects import is_data_class, is_model
 from holdfast._values.classes.rows import is_row_class
+from holdfast._values.coercions import typed_fields
 from holdfast._values.type_names import keys_of
 
 
@@ -26,6 +28,12 @@ def record_unions(hint: Any) -> Iterator[list[type]]:
         hints += [part for part in parts if part not in hints]
         if get_origin(each) in (Union, UnionType) and len(records := list(_records_among(each))) > 1:
             yield records
+
+
+def twins_in(union: Sequence[type]) -> Iterator[tuple[type, type]]:
+    """Yield each pair of a union's members that take the same JSON. A reader builds the first."""
+    forms = [(each, (dict(typed_fields(each).values()), _tags_of(each))) for each in union if not runs_own_code(each)]
+    return ((first, later) for (first, form), (later, other) in combinations(forms, 2) if form == other)
 
 
 def _records_among(hint: Any) -> Iterator[type]:

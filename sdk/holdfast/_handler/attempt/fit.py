@@ -5,17 +5,18 @@ Only an input that is invalid for the types it was written for is its sender's m
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Sequence
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from holdfast._calls.other_classes import confused_member
+from holdfast._calls.other_classes import confused_member, renamed_keys
 from holdfast._calls.other_releases import (
     REFUSALS,
     Reading,
     field_with_other_bytes,
+    has_other_bytes,
     misreading_of,
     read_by_name,
     read_own,
@@ -25,10 +26,11 @@ from holdfast._handler.attempt.newer_fields import ForeignValue, check_fields, i
 from holdfast._handler.attempt.received import stable_arguments
 from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import FIT_RULES, READING_RULES
-from holdfast._values.coercions import lossy_conversion
-from holdfast._values.fields import Renaming, renamings, unread_members
+from holdfast._values.coercions import lossy_conversion, lossy_plain_value
+from holdfast._values.fields import Renaming
 from holdfast._values.spelled_bytes import misread_bytes
 from holdfast._values.strict_readers import forbids_members, without_lacked_defaults
+from holdfast._values.type_names import without_arguments
 from holdfast.errors import InvalidValue
 from holdfast.handler import HandlerDefinition
 from holdfast_proto import endpoint_pb2 as ep
@@ -109,14 +111,17 @@ def loss_of(
     retired: Container[tuple[str, str]],
     content: bytes,
     value: Any,
-    serdes: Iterable[Any],
+    serdes: Collection[Any],
 ) -> str | None:
     """Describe what ``value`` has lost of the ``content`` that ``serdes`` have read. See also `lost_member`."""
     if problem := confused_member(sender, own, content, value):
         return problem
     if name := lost_member(sender, own, retired, content, value):
         return f"this version would ignore the field `{name[:80]}`"
-    if renaming := _renamed_key(sender, retired, content, value):
+    written_classes, own_classes = ({without_arguments(each.type) for each in side.fields} for side in (sender, own))
+    has_other_classes = written_classes.isdisjoint(own_classes)
+    may_be_narrower = sender.is_for_any_reader and has_other_classes
+    if not may_be_narrower and (renaming := _renamed_key(sender, retired, content, value)):
         return f"this version would ignore the key `{renaming.old[:80]}`, and give `{renaming.new}` its default"
     if name := field_with_other_bytes(sender, own, content):
         return f"the field `{name[:80]}` has bytes in only one of the two versions"
@@ -127,10 +132,13 @@ def loss_of(
         for sent, read in zip(written, orders.get(kind, ()), strict=False):
             if sent != read and (sent in orders[kind] or read in written):
                 return f"this version would read the field `{sent[:80]}` of {kind} as `{read}`"
-    has_other_classes = {each.type for each in sender.fields}.isdisjoint(each.type for each in own.fields)
-    if not sender.digest or (has_other_classes and (sender.is_for_any_reader or own.fields)):
+    if not sender.digest or (may_be_narrower and (sender.fields or own.fields)):
         return None  # Nothing shows that a type has changed, so the reader may convert on purpose.
-    return lossy_conversion(content, value, serdes, judges_sets=sender.sets != own.sets)
+    if may_be_narrower and any(has_other_bytes(sender, own, content, each) for each in serdes):
+        return "its type has bytes in only one of the two versions"
+    # A class that the sender does not name may convert on purpose too.
+    find_loss = lossy_plain_value if has_other_classes and own.fields else lossy_conversion
+    return find_loss(content, value, serdes, judges_sets=sender.sets != own.sets)
 
 
 def _renamed_key(
@@ -138,12 +146,12 @@ def _renamed_key(
 ) -> Renaming | None:
     """Return a key of a plain dict that a class ignores while it takes a default, which may be a renaming.
 
-    A sender without classes lists no fields, so only the content shows what it has set. A model that sets
+    A dict declares no keys, so only the content shows what its sender has set. A model that sets
     ``extra="ignore"`` itself expects other keys.
     """
-    if sender.fields or sender.has_unlisted_fields or sender.is_for_any_reader or not sender.has_details:
+    if sender.has_unlisted_fields or not (sender.has_details or (sender.fields and sender.digest)):
         return None
-    found = renamings(content, value, unread) if (unread := unread_members(content, value)) else ()
+    found = renamed_keys(sender, content, value)
     unmeant = (each for each in found if getattr(each.record, "model_config", {}).get("extra") != "ignore")
     return next((each for each in unmeant if not is_retired(retired, each.record, each.old)), None)
 

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, get_args
 
-from holdfast._calls.declaration import classes_read_by, declaration_of_message
+from holdfast._calls.declaration import classes_read_by, declaration_of_message, declaration_of_plain_type
 from holdfast._calls.expected_types import expected_of
-from holdfast._calls.other_classes import misread_class, renamed_field, unread_class
+from holdfast._calls.other_classes import hidden_twin, misread_class, renamed_field, twins_read_by, unread_class
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.fit import OTHER_CODE, loss_of
 from holdfast._handler.attempt.invocation import Invocation
@@ -33,7 +33,7 @@ from holdfast._values.spelled_bytes import misread_bytes
 from holdfast._values.strict_readers import forbids_members, without_lacked_defaults
 from holdfast._values.unions import with_text_marked
 from holdfast.errors import AttemptStopped, InvalidValue, TerminalError
-from holdfast.serde import Serde, type_name
+from holdfast.serde import Serde, as_serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.mistyped_messages import PROBLEM_CHARACTERS_MAX
 from holdfast_proto.journal.framing import CODEC_MARK, MessageType
@@ -43,6 +43,7 @@ from holdfast_proto.values.declarations import (
     is_from_other_release,
     is_other_release,
     lacked_fields,
+    parse_declaration,
     releases_of,
 )
 from holdfast_proto.values.readings import PROMISE
@@ -111,7 +112,8 @@ class MessageReader:
 
     def waits_for_other_code(self, sent: pb.Notification) -> bool:
         """Apply only the rule for other releases, for a reader that sets nothing aside."""
-        return bool(self._foreign_classes(sent.value)) and self._must_wait(sent, 0, self._read(sent))
+        is_suspect = self._foreign_classes(sent.value) or self._plain_types(sent.value)
+        return bool(is_suspect) and self._must_wait(sent, 0, self._read(sent))
 
     def decode(self, _: pb.Notification) -> Any:
         if self._error is not None:
@@ -125,13 +127,13 @@ class MessageReader:
     def _read(self, sent: pb.Notification) -> Exception | None:
         """Return the error if the value does not fit. Keep the value, or any other error, for `decode`."""
         place = "" if self._source.startswith(PROMISE) else sent.signal_id or None  # A promise has only one value.
-        serde = stable(self._journal, self._source, place, self._serde)
         self._value = self._error = None
         try:
             content = read_under(self._journal.rules, partial(for_reader, self._serde), sent.value.content)
             content = with_text_marked(self._serde, content)
             if sent.value.declaration and forbids_members(self._serde):
                 content = self._without_new_defaults(sent.value, content)
+            serde = stable(self._journal, self._source, place, self._serde_for(sent.value, content))
             self._value = read_under(self._journal.rules, serde.deserialize, content)
         except (ValueError, TypeError, TerminalError) as error:
             return error
@@ -143,6 +145,29 @@ class MessageReader:
             self._value = None
             return InvalidValue(f"it is of the class {name[:80]}, which shares no field with that type")
         return None
+
+    def _serde_for(self, sent: pb.Value, content: bytes) -> Serde[Any]:
+        """Return the serde of the member that the message names, if the reader's union can't tell it from another.
+
+        Raises InvalidValue if that member is only a part of the value."""
+        serde: Any = self._serde
+        is_typed = sent.declaration and self._journal.rules >= FIT_RULES and hasattr(serde, "reads_models")
+        if not (is_typed and twins_read_by(serde)):
+            return self._serde
+        value = serde.deserialize(content)
+        if (twins := hidden_twin(classes_of_message(sent.declaration), serde, value)) is None:
+            return self._serde
+        first, named = twins
+        if type(value) is first and named in get_args(serde.type_hint):
+            return as_serde(named)
+        raise InvalidValue(f"its {named.__name__} would be read as {first.__name__}; give them a discriminator field")
+
+    def _plain_types(self, sent: pb.Value) -> tuple[Declaration, Declaration] | None:
+        """Return the declarations of the sender's type and the reader's, if they differ and have no classes."""
+        own = declaration_of_plain_type(self._serde) if sent.declaration else ""
+        if not own or own == sent.declaration or (sender := classes_of_message(sent.declaration)[0]).shape:
+            return None
+        return sender, parse_declaration(own)
 
     def _without_new_defaults(self, sent: pb.Value, content: bytes) -> bytes:
         """Remove the fields that only another release of the reader's classes has, and that are at their defaults."""
@@ -172,6 +197,8 @@ class MessageReader:
     def _need_of_other_code(self, sent: pb.Value, misfit: Exception | None) -> str | None:
         if misfit is not None and sent.content.startswith(CODEC_MARK):
             return "it was encoded with a codec, but this app has none"
+        if misfit is None and self._error is None and (types := self._plain_types(sent)):
+            return loss_of(*types, (), sent.content, self._value, [self._serde])
         if self._error is not None or not (classes := self._foreign_classes(sent)):
             return None
         read = classes_read_by(self._serde)
@@ -179,13 +206,16 @@ class MessageReader:
         if misfit is not None:
             is_other = is_from_other_release(classes, releases)
             return f"it does not fit {type_name(self._serde)}: {misfit}" if is_other else None
+        others = [each for each in classes if each.shape not in releases]
         for sender in (each for each in classes if is_other_release(each, releases)):
             own = next(each for each in read if each.shape == sender.shape)
+            if _has_other_arguments(sender, own):  # They may be narrower, like any class of another name.
+                others.append(sender := sender._replace(is_for_any_reader=True))
             if loss := loss_of(sender, own, retired, sent.content, self._value, [self._serde]):
                 return loss
         if problem := misread_class(classes, getattr(self._serde, "type_hint", Any), sent.content, self._value):
             return problem
-        if not (others := [each for each in classes if each.shape not in releases]):
+        if not others:
             return None
         is_event = bool(self._name) and not self._source.startswith(PROMISE)  # It is written for any reader.
         spelled = {field for each in read for field in each.spelled}
@@ -237,6 +267,12 @@ class MessageReader:
 def declared(content: bytes, value: Any, serde: Serde[Any] | None = None) -> pb.Value:
     """Return the encoded ``value`` of a message, with the declaration of its class."""
     return pb.Value(content=content, declaration=declaration_of_message(value, serde))
+
+
+def _has_other_arguments(sender: Declaration, own: Declaration) -> bool:
+    """Return whether a message's class is a generic, such as ``Page[Row]``, to which its reader gives others."""
+    titles = {each.type for each in sender.fields} - {each.type for each in own.fields}
+    return any(each.startswith(f"{sender.class_name}[") for each in titles)
 
 
 def _is_next(command: pb.SetAsideCommandMessage, journal: Journal) -> bool:

@@ -50,7 +50,7 @@ class LeftTasks:
         """Cancel what is due now, and return whether the handler may end. Call it again after each notification.
 
         A task is left to its creator as long as that lives, whose cleanup may need it."""
-        loop = self._loop
+        loop, cancellation = self._loop, self._loop.invocation.cancellation
         if self._results is not None and loop.is_held and self._results.is_wait_over():
             self._cancel(self._results.end_wait(), loop.live_tasks())
         while not (loop.paused or loop.is_held):
@@ -58,11 +58,14 @@ class LeftTasks:
             orphans = (task for task in tasks.values() if task.creator not in tasks and task.serial not in busy)
             if not (due := [task for task in orphans if not self._is_spared(task)]):
                 return not any(map(is_cleaning_up, tasks.values()))
-            if self._may_wait and needs_results(loop, due, has_failed=self._has_failed):
+            # A second cancellation ends all waits.
+            if cancellation.delivered > 1 or not needs_results(loop, due, has_failed=self._has_failed):
+                self._cancel(due, tasks)
+            elif cancellation.is_requested:  # It has a wait of its own, after which the tasks get their results.
+                break
+            else:
                 self._results = self._results or LateResults(loop)
                 self._results.begin_wait(due)
-            else:
-                self._cancel(due, tasks)
         return False
 
     def _tasks(self) -> tuple[LiveTasks, set[int]]:
@@ -70,12 +73,6 @@ class LeftTasks:
         live, stopped = self._loop.live_tasks(), () if self._results is None else self._results.stopped
         tasks = {serial: task for serial, task in live.items() if serial <= self._last_serial or serial in stopped}
         return tasks, set() if self._results is None else self._results.in_cleanup(tasks)
-
-    @property
-    def _may_wait(self) -> bool:
-        """A cancellation that is being passed on has a wait of its own, and a second one ends all waits."""
-        cancellation = self._loop.invocation.cancellation
-        return cancellation.stop is None and not cancellation.is_requested and cancellation.delivered < 2
 
     def _is_spared(self, task: DurableTask[Any]) -> bool:
         """A task is cancelled once, also by its creator, and only after the work of the cleanup that it was in."""

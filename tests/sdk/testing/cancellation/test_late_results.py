@@ -449,6 +449,55 @@ async def test_only_a_second_cancellation_loses_the_result_of_a_left_tasks_child
     assert store.ledger[1:] == unlocked
 
 
+async def test_no_further_wait_begins_after_two_cancellations_have_ended_one():
+    async def keeper(ctx):
+        store.child = asyncio.create_task(line(ctx))
+        await line(ctx, lock=stick)
+
+    services, handler = served(keeper)
+    async with Engine(services, replay="never") as engine:
+        run = await ended_handler(engine, handler)
+        for _ in range(2):
+            await engine.cancel(run.id)
+            await pass_time(engine, 2)
+        with pytest.raises(TerminalError, match="declined"):
+            await asyncio.wait_for(run.result(), SECONDS_MAX / 2)
+        assert not store.ledger
+        store.answers.set()
+        store.is_stuck.set()
+
+
+@pytest.mark.parametrize("replay", ["always", "never"])
+@pytest.mark.parametrize("place", ["handler", "cleanup"])
+async def test_a_task_that_is_left_in_the_wait_of_a_cancellation_gets_its_result(place, replay):
+    async def keeper(ctx):
+        store.child = asyncio.create_task(line(ctx))
+        try:
+            await ctx.sleep(1_000)
+        finally:
+            await asyncio.shield(ctx.run(stick))
+
+    async def code(ctx: Context) -> None:
+        store.child, store.has_ended = asyncio.create_task(line(ctx)), True
+        await asyncio.shield(ctx.run(stick))
+        raise TerminalError("declined")
+
+    services, handler = served(keeper)
+    handler = services[0].handler(name="shielded")(code) if place == "handler" else handler
+    async with Engine(services, replay=replay) as engine:
+        run = await ended_handler(engine, handler)
+        await until(store.is_asked.is_set)
+        await engine.cancel(run.id)
+        await pass_time(engine, 2)
+        store.is_stuck.set()
+        await until(lambda: has_result(engine, run, "stick"))
+        await pass_time(engine, 2)
+        store.answers.set()
+        with pytest.raises(TerminalError, match="declined"):
+            await asyncio.wait_for(run.result(), SECONDS_MAX / 2)
+    assert store.ledger == ["locked", "unlocked"]
+
+
 async def test_a_step_that_has_not_begun_causes_no_wait():
     async def decline():
         raise TerminalError("declined")

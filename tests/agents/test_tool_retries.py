@@ -29,7 +29,7 @@ class Deps:
     notes: list[str] = field(default_factory=list)
 
 
-async def with_tools(client, tools, deps, **options):
+async def with_tools(client, tools, deps, /, **options):
     from pydantic_ai import Agent
     from pydantic_ai.models.openai import OpenAIChatModel
     from pydantic_ai.providers.openai import OpenAIProvider

@@ -630,6 +630,26 @@ async def test_a_task_that_succeeds_after_its_timeout_is_not_retried(archive, ha
     assert (await state_of(result), await written(text)) == (("SUCCESSFUL", 1, 0), 2)
 
 
+async def test_a_task_that_fails_after_its_timeout_is_retried_only_then(archive, monkeypatch, caplog):
+    mails, may_fail = [], threading.Event()
+
+    def send_mail():
+        mails.append("began")
+        if len(mails) == 1:
+            may_fail.wait(60)
+            mails.append("failed")
+            raise ConnectionError
+
+    monkeypatch.setattr(archive.tasks, "send_mail", send_mail)
+    with backend(RETRY=RetryPolicy(0.01), TIMEOUT="1s"):
+        async with archive.engine() as engine:
+            _, handle = await archive.enqueue(engine, archive.tasks.note_and_mail, str(uuid4()))
+            await until(lambda: mails and "for its thread to end" in caplog.text)
+            may_fail.set()
+            await engine.attach(handle.id)
+    assert mails[:3] == ["began", "failed", "began"]
+
+
 async def test_each_failed_attempt_of_a_task_is_one_warning_of_the_backend(archive, caplog):
     with backend(RETRY=RetryPolicy(max_attempts=2)):
         async with archive.engine() as engine:

@@ -169,12 +169,14 @@ async def test_a_retry_keeps_what_an_earlier_tool_has_collected_in_deps(run):
 async def test_a_change_to_deps_that_either_of_two_threads_may_have_made_stays_with_a_warning(
     caplog, monkeypatch, writer, notes
 ):
-    """Both runs look alike. Undoing the change of `send` would lose that of `mail`, which has succeeded."""
+    """Both runs look alike if the threads run between the same two comparisons. Undoing the change of `send` would
+    lose that of `mail`, which has succeeded."""
     from pydantic_ai import RunContext
 
     together = Barrier(2, timeout=30)
     warn_once.cache_clear()
     monkeypatch.setattr(shared, "HEAD_STARTS_MAX", 0)
+    monkeypatch.setattr(shared, "POLL_SECONDS", 600)
 
     def work(name: str, deps: Deps) -> None:
         meet = together.wait if step_attempt() == 1 else int

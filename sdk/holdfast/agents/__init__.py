@@ -83,8 +83,8 @@ Shared objects in deps and context
 Holdfast records a tool's changes to collections, dataclasses, models, database rows and the attributes of ordinary
 objects.
 
-Parallel tools see each other's changes. If one of them is a plain ``def``, Holdfast can't always tell which tool made a
-change, and keeps the change if any of those tools succeeds. The same holds for graph nodes.
+Parallel tools see each other's changes. A change that is made while several tools compute at once, or beside a busy
+thread pool, stays if any of those tools succeeds. The same holds for graph nodes.
 
 Tools get the original of whatever looks like a resource rather than data, and Holdfast does not record it:
 

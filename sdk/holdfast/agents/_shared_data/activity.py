@@ -10,6 +10,7 @@ The same wrapper moves the ``def`` nodes and tools of an agent from the default 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -26,6 +27,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _IS_WRAPPED = "_holdfast_follows_steps"
+_POOL_MODULES = ("concurrent.futures", "multiprocessing", "anyio")
 
 
 AGENT_THREADS = StepThreads("agents", calls_functions=True)
@@ -38,20 +40,30 @@ class Threads:
     """The `mark` before any thread has started."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # The clock of a thread that has ended must not be read.
-        self._started = 0
+        self._lock = threading.Lock()
+        self._submitted = self._started = 0
         self._running: list[int] = []
+        self._older = frozenset(threading.enumerate())
 
-    def run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """In a thread: call a function for the step."""
+    @property
+    def has_open_calls(self) -> bool:
+        with self._lock:
+            return bool(self._running) or self._started < self._submitted
+
+    def wrap(self, function: Callable[..., T]) -> Callable[..., T]:
+        """Return what an executor must call instead of a function of the step."""
+        self._submitted += 1
+        return partial(self._run, function)
+
+    def _run(self, function: Callable[..., T], *arguments: Any) -> T:
         with self._lock:
             self._started += 1
-            self._running.append(threading.get_ident())
+            self._running.append(threading.get_native_id())
         try:
             return function(*arguments)
         finally:
             with self._lock:
-                self._running.remove(threading.get_ident())
+                self._running.remove(threading.get_native_id())
 
     def mark(self) -> object:
         """Return a value that equals an earlier mark only if none of the threads has executed anything in between."""
@@ -59,6 +71,17 @@ class Threads:
             if self._running and not has_thread_clocks():
                 return object()
             return self._started, tuple(map(_cpu_ns, self._running))
+
+    def mark_of_helpers(self) -> object:
+        """Like `mark`, for the threads that may work for any step unnoticed: those of pools, and the younger ones."""
+        others = (each for each in threading.enumerate() if not each.name.startswith("holdfast"))
+        helpers = (each for each in others if each not in self._older or _is_of_pool(each))
+        return [(each.native_id, _cpu_ns(each.native_id or 0)) for each in helpers]
+
+
+def _is_of_pool(thread: threading.Thread) -> bool:
+    module = getattr(vars(thread).get("_target"), "__module__", type(thread).__module__)
+    return str(module).startswith(_POOL_MODULES)
 
 
 class Follower(Protocol):
@@ -112,16 +135,19 @@ def unfollowed_context() -> Context:
 def has_thread_clocks() -> bool:
     """Return whether a thread's CPU time shows even the shortest work. macOS has no such clock, and some sandboxes
     count in ticks."""
-    try:
-        readings = [_cpu_ns(threading.get_ident()) for _ in range(10)]
-    except (AttributeError, OSError):
-        return False
+    readings = [_cpu_ns(threading.get_native_id()) for _ in range(10)]
     return len(set(readings)) == len(readings)
 
 
-def _cpu_ns(thread: int) -> int:
+def _cpu_ns(native_id: int) -> int | None:
+    """Return None if the thread has ended, or the system is not Linux.
+
+    The clock's id is that of ``pthread_getcpuclockid``, which may crash for a thread that has ended."""
     clocks: Any = time  # Its functions differ between platforms.
-    return int(clocks.clock_gettime_ns(clocks.pthread_getcpuclockid(thread)))
+    try:
+        return int(clocks.clock_gettime_ns(~native_id << 3 | 6)) if sys.platform == "linux" else None
+    except OSError:
+        return None
 
 
 def _create_task(create: Callable[..., asyncio.Task[Any]], coro: Any, **options: Any) -> asyncio.Task[Any]:
@@ -149,7 +175,7 @@ def _run_in_executor(run: Callable[..., T], executor: Any, func: Callable[..., A
         executor = AGENT_THREADS
     if executor is None or (isinstance(executor, ThreadPoolExecutor) and _shares_memory(executor)):
         for follower in _FOLLOWERS.get():
-            func = partial(follower.threads.run, func)
+            func = follower.threads.wrap(func)
     return run(executor, func, *arguments)
 
 

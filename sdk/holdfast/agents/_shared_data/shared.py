@@ -7,10 +7,12 @@ Giving steps the object itself would let hooks see changes that a replay lacks, 
 revert the changes of the handler. Running steps one at a time would slow down the many that only read.
 
 Parallel steps must each record their own changes, or one that is repeated would find its work done. So the copy is
-compared around each turn that a step's tasks get. Threads have no such turns. For them, each step has a head start, in
-which changes count as its own; a later change counts for all running steps. But a change always counts also for each
-step whose threads have run since the previous comparison, even during another step's turn or head start. The first of
-those steps that succeeds records it, and it is undone only if all of them fail.
+compared around each turn that a step's tasks get, and whenever the steps' threads all wait, which their CPU clocks
+show. A change counts for each step whose tasks or threads have run since the previous comparison. Each step has a head
+start, so that threads which do the same work don't run at the same moments.
+
+If no step has run, or a thread has that any of them may have given work, the change counts also for the step with the
+head start, or else for all. The first of its steps that succeeds records it, and it is undone only if all of them fail.
 """
 
 from __future__ import annotations
@@ -18,14 +20,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Generator
 from enum import Enum
+from time import thread_time
 from types import coroutine
 from typing import Any, Self, TypeVar, cast
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from holdfast._values.classes.handles import is_python_class
 from holdfast.adapters import retry_by_replay, watch_data
 from holdfast.agents._recording.values import warn_once
-from holdfast.agents._shared_data.activity import Threads, follow
+from holdfast.agents._shared_data.activity import Threads, follow, has_thread_clocks
 from holdfast.agents._shared_data.changes import Changes, apply_changes
 from holdfast.agents._shared_data.data import is_data, is_object, is_shared_client, is_tuple, parts_among
 from holdfast.agents._shared_data.working_copy import WorkingCopy
@@ -38,8 +41,13 @@ HEAD_STARTS_MAX = 8
 """Once this many steps run, further ones start at once."""
 WATCHED_PARTS_MAX = 2_000
 """A larger object is compared only when a step starts or ends."""
+POLL_SECONDS = 0.004
+"""How often parallel steps' threads are looked at. Seeing that one waits takes two looks, which fit in a head start."""
+POLL_SHARE_MAX = 0.05
+"""If the looks of all runs would take more of the process's time, they are made less often."""
 
 _IN_USE: WeakValueDictionary[int, Shared] = WeakValueDictionary()
+_POLLED: WeakSet[Shared] = WeakSet()
 
 
 class _HeadStart:
@@ -66,6 +74,8 @@ class Shared:
         self._head_start: _HeadStart | None = None
         self._marks: dict[Draft, object] = {}  # those of the running steps' threads before the latest comparison
         self._unwatched: set[Draft] = set()  # those that have had a turn since then
+        self._helpers_mark: object = None  # likewise; None unless steps with threads ran in parallel
+        self._poll: asyncio.TimerHandle | None = None  # while they do
 
     @classmethod
     def of(cls, value: Any, opaque: tuple[type, ...]) -> Shared:
@@ -93,7 +103,7 @@ class Shared:
             self._uncopied = None
         elif not is_idle:
             if self._running:
-                self._note(self._running)
+                self._note([], self._running)
             self._copy.refresh(is_idle)
         if self._copy is None:
             return Draft(None, loan, self.value)
@@ -125,7 +135,7 @@ class Shared:
             head_start.timer.cancel()
         head_start.ended.set()
         if len(self._running) > 1 and head_start.draft in self._running:
-            self._note([head_start.draft])
+            self._note([], [head_start.draft])
 
     def begin_turn(self, draft: Draft) -> bool:
         """Call this before a task of a running step continues. Return whether to look for its changes afterwards."""
@@ -143,25 +153,65 @@ class Shared:
         self._is_spoiled = True
         if self._copy is None or self._copy.size > WATCHED_PARTS_MAX:
             return self._copy is not None
-        return self._note(self._running if draft is None else [draft]).has_edits_of(draft)
+        return self._note(self._running if draft is None else [draft], []).has_edits_of(draft)
 
     def note(self, draft: Draft, is_certain: bool = False) -> WorkingCopy:
         """Look for changes on behalf of a running step. ``is_certain`` is whether no other step has had a turn."""
-        others = [] if is_certain else self._running if self._head_start is None else [self._head_start.draft]
-        return self._note([draft, *others])
+        copy = self._note([draft], [] if is_certain else self._suspects())
+        if is_certain and self._poll is not None:  # Its callbacks may follow.
+            self._unwatched.add(draft)
+        return copy
 
-    def _note(self, writers: list[Draft]) -> WorkingCopy:
-        """Look for changes, which these steps may have made, or any other that has been active since the last look."""
+    def _suspects(self) -> list[Draft]:
+        return self._running if self._head_start is None else [self._head_start.draft]
+
+    def _note(self, writers: list[Draft], suspects: list[Draft]) -> WorkingCopy:
+        """Look for changes, which ``writers`` may have made, or any step that has been active since the last look.
+
+        They count for ``suspects`` too, unless the threads of steps have run, and none of their helpers."""
         assert self._copy is not None, "a step is running"
         # A thread may also write during a comparison. So the marks span from before the previous one to this one's end.
         marks, self._marks = self._marks, {each: each.threads.mark() for each in self._running}
         unwatched, self._unwatched = self._unwatched, set()
+        helpers_mark, self._helpers_mark = self._helpers_mark, self._mark_of_helpers() if self._needs_poll() else None
 
-        def is_active(draft: Draft) -> bool:
-            return draft in unwatched or draft.threads.mark() != marks.get(draft, Threads.UNUSED)
+        def writers_so_far() -> list[Draft]:
+            threaded = [each for each in self._running if each.threads.mark() != marks.get(each, Threads.UNUSED)]
+            is_explained = threaded and helpers_mark is not None and helpers_mark == self._mark_of_helpers()
+            return [*writers, *unwatched, *threaded, *(() if is_explained else suspects)]
 
-        self._copy.note(lambda: [*writers, *filter(is_active, self._running)])
+        self._copy.note(writers_so_far)
+        if self._poll is None and self._helpers_mark is not None:
+            self._poll_later(self._marks, POLL_SECONDS)
         return self._copy
+
+    def _mark_of_helpers(self) -> object:
+        return self._running[0].threads.mark_of_helpers()
+
+    def _needs_poll(self) -> bool:
+        if len(self._running) < 2 or self._copy is None or self._copy.size > WATCHED_PARTS_MAX:
+            return False
+        return any(each.threads.has_open_calls for each in self._running) and has_thread_clocks()
+
+    def _poll_later(self, marks: dict[Draft, object], seconds: float) -> None:
+        _POLLED.add(self)
+        self._poll = asyncio.get_running_loop().call_later(seconds, self._look_at_threads, marks)
+
+    def _stop_poll(self) -> None:
+        if self._poll is not None:
+            _POLLED.discard(self)
+            self._poll.cancel()
+            self._poll = None
+
+    def _look_at_threads(self, earlier: dict[Draft, object]) -> None:
+        """Compare the copy if no step's thread has run since the ``earlier`` marks, which ends their turns."""
+        if not self._needs_poll():
+            self._stop_poll()
+            return
+        began, marks = thread_time(), {each: each.threads.mark() for each in self._running}
+        if marks == earlier:
+            self._note([], self._suspects())
+        self._poll_later(marks, max(POLL_SECONDS, (thread_time() - began) * len(_POLLED) / POLL_SHARE_MAX))
 
     def commit(self, draft: Draft, loan: Loan) -> Changes:
         copy = self.note(draft)
@@ -184,6 +234,8 @@ class Shared:
         self._marks.pop(draft, None)
         self._unwatched.discard(draft)
         draft.is_running = False
+        if len(self._running) < 2:
+            self._stop_poll()
         if self._head_start is not None and self._head_start.draft is draft:
             self._end_head_start()
 

@@ -34,6 +34,7 @@ from msgspec import Struct
 from holdfast import InvalidValue
 from holdfast._values.classes.encoding import is_secret
 from holdfast._values.classes.handles import is_from_library, is_resource
+from holdfast._values.classes.rows import is_row_class
 from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._recording.values import AGENT_RULES, encode, warn_once
 from holdfast.agents._shared_data.aliases import AliasWriter, occurrences
@@ -159,10 +160,7 @@ class WorkingCopy:
                     found: list[Any] = list(differences(before, after))
                     if type(after) is list and found and found[0][0] == "set" and self._is_ahead(part):
                         found = [["replace", [], list(after)]]  # Its indexes may differ in the committed content.
-                    keeps_order = isinstance(part, dict) and not began_on_earlier_sdk(AGENT_RULES)
-                    if keeps_order and (keys := moved_keys(before, after)):
-                        found.append(["move", [], keys])
-                    for change in found:
+                    for change in (*found, *self._moves(part, before, after)):
                         self._pending.append(edit := _Edit(part, change, set(writers), _previous(before, change)))
                         self._watch(_values_of(change), edit)
                 snapshot.update(part, after)
@@ -173,12 +171,13 @@ class WorkingCopy:
         self._recorded_for = self._recorded_for.union(*(edit.writers for edit in own)) - {writer}
         if not own:
             return []
-        values = [edit.change[2] for edit in own]
+        net = self._net(own)
+        values = [edit.change[2] for edit in net]
         counts = occurrences(values, self._opaque, self._is_held)
-        paths = self._paths({id(edit.part) for edit in own}.union(filter(self._is_held, counts)))
+        paths = self._paths({id(edit.part) for edit in net}.union(filter(self._is_held, counts)))
         aliases = AliasWriter(counts, paths, self._opaque)
         # Inner parts come first, because a change of an outer one may move them.
-        placed = sorted((edit for edit in own if id(edit.part) in paths), key=lambda edit: -len(paths[id(edit.part)]))
+        placed = sorted((edit for edit in net if id(edit.part) in paths), key=lambda edit: -len(paths[id(edit.part)]))
         written = {edit: aliases.write(edit.change[2]) for edit in placed}
         recorded = {edit for edit in placed if self._is_recorded(edit, written[edit], paths[id(edit.part)])}
         for edit in own:
@@ -223,6 +222,29 @@ class WorkingCopy:
                     self._perform(content, edit)
             self._fill(part, content)
         return stays
+
+    def _net(self, edits: list[_Edit]) -> list[_Edit]:
+        """Sum up the edits of each part, so that a record has no value which was there only for a while."""
+        by_part: dict[int, list[_Edit]] = {}
+        for edit in edits:
+            by_part.setdefault(id(edit.part), []).append(edit)
+        net: list[_Edit] = []
+        for key, own in by_part.items():
+            part, before = self._committed[key]
+            if len(own) == 1 or is_row_class(part.__class__):  # What a row has yet to save depends on each edit.
+                net += own
+                continue
+            after = before.copy()
+            for edit in own:
+                self._perform(after, edit)
+            changes = (*differences(before, after), *self._moves(part, before, after))
+            net += (_Edit(part, change, set()) for change in changes)
+        return net
+
+    @staticmethod
+    def _moves(part: Any, before: Any, after: Any) -> list[Change]:
+        keeps_order = isinstance(part, dict) and not began_on_earlier_sdk(AGENT_RULES)
+        return [["move", [], keys]] if keeps_order and (keys := moved_keys(before, after)) else []
 
     def _copy(self, roots: list[Any]) -> None:
         for originals, twins in self._copier.copy_parts(roots):

@@ -163,3 +163,33 @@ async def test_a_signal_with_a_twin_among_its_items_is_set_aside():
         assert len(await shop.listed()) == 1
         await shop.send([Approve()])
         assert await run.result(timeout=None) == repr([Approve()])
+
+
+@pytest.mark.parametrize("way", ["subscriber", "event"])
+@pytest.mark.parametrize("fields", [{"discount": 0}, {}], ids=["renamed", "narrower"])
+async def test_an_event_waits_if_its_reader_has_renamed_a_field_together_with_its_class(way, fields):
+    seen, old, new = [], record("Order", cents=0, rebate=0), record("Purchase", cents=0, **fields)
+
+    def release(kind):
+        shop, placed = Service("shop"), Event("placed", kind)
+
+        @shop.handler(on=placed if way == "subscriber" else Event("other", kind))
+        async def notify(ctx: Context, order: kind) -> None:
+            seen.append(order)
+
+        @shop.handler
+        async def wait(ctx: Context) -> None:
+            if way == "event":
+                seen.append(await ctx.wait_for(placed["k"]))
+
+        return [shop]
+
+    async with Engine(release(old), replay="never") as engine:
+        await engine.deploy(release(new), take_over=True)
+        await engine.send_by_name("shop", "wait")
+        await engine.publish(Event("placed", old)["k"], old(5, 3))
+        await engine.advance(5)
+        assert seen == ([] if fields else [new(5)])
+        await engine.deploy(release(old), take_over=True)
+        await engine.advance("1h")
+    assert seen == [old(5, 3) if fields else new(5)]

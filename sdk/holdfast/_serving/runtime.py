@@ -102,6 +102,7 @@ class Runtime:
         can_invite: bool,
         serves_one_request: bool = False,
         on_completed: Callable[[], None] | None = None,
+        own_types: Callable[[], str] = str,
     ) -> None:
         loop = asyncio.get_running_loop()
         handler_threads = WorkerThreads(loop, "holdfast-handler", options.handler_threads)
@@ -120,6 +121,7 @@ class Runtime:
             codec=codec,
             telemetry=telemetry,
             on_completed=on_completed,
+            own_types=own_types,
             capacity=Capacity(self.steps, handler_threads, options.concurrency, can_invite=can_invite),
         )
 

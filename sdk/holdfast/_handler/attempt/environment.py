@@ -55,6 +55,8 @@ class AttemptEnvironment:
     """None if the process takes all work."""
     blobs: Store | None = None
     """The store for blobs, unless HOLDFAST_BLOBS names one."""
+    own_types: Callable[[], str] = str
+    """Returns the types that the app declares to nodes."""
     held: HeldCommands = field(init=False)
     slices: TimeSlices = field(init=False)
     affinity: Affinity = field(default_factory=Affinity)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextvars import Context
 
+from holdfast._handler.attempt.added_fields import lacked_here
 from holdfast._handler.attempt.core import Core
 from holdfast._handler.attempt.inputs import decode_arguments
 from holdfast._handler.attempt.interception import Interception
@@ -60,10 +61,11 @@ class Ready(Loaded):
         definition, environment, opening = attempt.definition, attempt.environment, attempt.opening
         journal, invocation = attempt.journal, attempt.invocation
         newer_fields = opening.newer_fields
-        if (lost := opening.lost_fields) or newer_fields:
+        added = lacked_here(text, environment.own_types) if (text := opening.added_fields) else ()
+        if (lost := opening.lost_fields) or newer_fields or added:
             invocation.newer_fields = [
                 each
-                for each in (*newer_fields, *lost)
+                for each in (*added, *newer_fields, *lost)
                 if not each.until_ms and (not each.is_retired or each.name.startswith(WHOLE_CLASS))
             ]
             journal.allow_lacked_fields(invocation.newer_fields)

@@ -53,7 +53,7 @@ class Update(Keyed[P, R_co], Generic[V, P, R_co]):
         An update behind a waiting one may depend on that one, so it waits even if its validator refuses it. It is
         rejected if the next stage alone makes it valid.
 
-        A checkpoint keeps those attributes or items of the latest variables that fit into 64 KiB of JSON, and are equal
+        A checkpoint keeps those fields or items of the latest variables that fit into 64 KiB of JSON, and are equal
         when read back. A local class must be named in a type hint. If the validator needs anything else, only a repeat
         of one of the latest 100 accepted updates can be refused until the next stage opens. For that, the validator is
         asked about those again before each checkpoint.

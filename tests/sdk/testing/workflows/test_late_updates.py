@@ -412,9 +412,9 @@ def is_first_under_lock(review, who):
 @pytest.mark.parametrize(
     ("create", "validator"),
     [
-        *((each, is_first) for each in (Unstorable, Locked, LockedModel, Review)),
+        *((each, is_first) for each in (Locked, LockedModel, Review)),
         (lambda: {"by": [], "lock": threading.Lock()}, is_first),
-        (Unstorable, is_first_under_lock),
+        (Locked, is_first_under_lock),
     ],
 )
 async def test_a_validator_gets_the_parts_of_the_variables_that_a_checkpoint_can_store(
@@ -469,6 +469,24 @@ def test_variables_are_carried_only_if_they_come_back_the_same() -> None:
     assert not decode_latest(Loan(tranches, renamed).run.definition.updates, carried(Review(("ann",))), context)
     for by in ([object()], ["a" * 70_000]):
         assert type(decode_latest(updates, carried(Review(by)), context)["approve"].variables.by) is Placeholder
+
+
+class WithSecrets(BaseModel):
+    by: list[str] = []
+    token: str = Field("", exclude=True)
+
+
+class Connected:
+    def __init__(self, token: str) -> None:
+        self.by, self.token = ["ann"], token
+
+
+@pytest.mark.parametrize("variables", [WithSecrets(by=["ann"], token="hunter2"), Connected("hunter2")])
+def test_a_checkpoint_stores_only_what_the_variables_declare_as_data(variables: Any) -> None:
+    updates = Loan(tranches, is_first).run.definition.updates
+    stored = str(encode_latest(updates, {"approve": Latest(variables, Context())}))
+    assert ("ann" in stored) is isinstance(variables, WithSecrets)
+    assert "hunter2" not in stored
 
 
 async def paid_then_checkpointed(ctx: WorkflowContext, approvers: list[str], pauses: int) -> list[str]:

@@ -1,7 +1,7 @@
 """Remembers with which variables each validator judges an update that has to wait for its turn.
 
 A checkpoint carries them over as JSON, by the name of each update. Variables that would not come back the same are
-carried attribute by attribute, with a placeholder for each that would not. A validator that uses one gives no verdict,
+carried field by field, with a placeholder for each that would not. A validator that uses one gives no verdict,
 since it might otherwise refuse a valid update.
 """
 
@@ -20,6 +20,7 @@ from holdfast._values.annotations import signature_of
 from holdfast._values.changes import field_names
 from holdfast._values.classes.results import ClassSerde
 from holdfast._values.json import hints_of
+from holdfast._values.layouts import model_fields
 from holdfast._values.placeholder import Placeholder
 from holdfast._values.type_names import class_named, full_name_of
 from holdfast.errors import InvalidValue
@@ -34,9 +35,9 @@ PARTS_MAX = 100
 NOT_CARRIED = "the checkpoint could not keep this part of the run's variables"
 """The message of a placeholder among the variables."""
 _IN_PARTS = "parts:"
-"""Begins the text of variables that are carried by attribute. No JSON does."""
+"""Begins the text of variables that are carried by field. No JSON does."""
 _Parts = tuple[str, dict[str, str | None]]
-"""The full name of a class, and the encoding of each attribute that comes back the same. A dict has items instead."""
+"""The full name of a class, and the encoding of each field that comes back the same. A dict has items instead."""
 
 
 class Latest(NamedTuple):
@@ -79,13 +80,17 @@ def _encoded(serde_of: Callable[[Any], Any], hint: Any, value: Any) -> str | Non
 
 
 def _encoded_parts(variables: Any) -> str | None:
-    """Return None for variables without attributes, and for those that would act when a copy is discarded."""
+    """Return None for variables without fields, and for those that would act when a copy is discarded.
+
+    Other attributes and excluded fields are not stored, since they may be secret."""
     kind: Any = type(variables)
-    members: dict[Any, Any] = variables if kind is dict else getattr(variables, "__dict__", {})
-    members = {name: getattr(variables, name) for name in field_names(kind) if hasattr(variables, name)} | members
+    fields = (name for name in field_names(kind) if hasattr(variables, name))
+    members: dict[Any, Any] = variables if kind is dict else {name: getattr(variables, name) for name in fields}
     if not 0 < len(members) <= PARTS_MAX or hasattr(kind, "__del__") or set(map(type, members)) != {str}:
         return None
-    parts = {name: _encoded(ClassSerde, kind, each) for name, each in members.items()}
+    excluded = {name for name, field in model_fields(kind).items() if field.exclude}
+    parts: dict[str, str | None] = dict.fromkeys(getattr(variables, "__dict__", ()))
+    parts |= {name: None if name in excluded else _encoded(ClassSerde, kind, each) for name, each in members.items()}
     while len(content := msgspec.json.encode((full_name_of(kind), parts))) > CARRIED_BYTES_MAX:
         if parts[largest := max(parts, key=lambda name: len(parts[name] or ""))] is None:
             return None

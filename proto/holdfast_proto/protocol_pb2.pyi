@@ -1574,9 +1574,12 @@ class AttachInvocationCommandMessage(_message.Message):
     WORKFLOW_TARGET_FIELD_NUMBER: _builtins.int
     RESULT_COMPLETION_ID_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    SEAL_FIELD_NUMBER: _builtins.int
     invocation_id: _builtins.str
     result_completion_id: _builtins.int
     name: _builtins.str
+    seal: _builtins.str
+    """Holdfast extension: that of the handler's own keyed send of the target; see Notification.seals"""
     @_builtins.property
     def idempotent_request_target(self) -> Global___IdempotentRequestTarget: ...
     @_builtins.property
@@ -1589,10 +1592,11 @@ class AttachInvocationCommandMessage(_message.Message):
         workflow_target: Global___WorkflowTarget | None = ...,
         result_completion_id: _builtins.int = ...,
         name: _builtins.str = ...,
+        seal: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["idempotent_request_target", b"idempotent_request_target", "invocation_id", b"invocation_id", "target", b"target", "workflow_target", b"workflow_target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotent_request_target", b"idempotent_request_target", "invocation_id", b"invocation_id", "name", b"name", "result_completion_id", b"result_completion_id", "target", b"target", "workflow_target", b"workflow_target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotent_request_target", b"idempotent_request_target", "invocation_id", b"invocation_id", "name", b"name", "result_completion_id", b"result_completion_id", "seal", b"seal", "target", b"target", "workflow_target", b"workflow_target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_target: _TypeAlias = _typing.Literal["invocation_id", "idempotent_request_target", "workflow_target"]  # noqa: Y015
     _WhichOneofArgType_target: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015
@@ -2665,6 +2669,7 @@ class Notification(_message.Message):
     STANDING_WORK_FIELD_NUMBER: _builtins.int
     FAILED_STEP_FIELD_NUMBER: _builtins.int
     ENDING_FIELD_NUMBER: _builtins.int
+    SEALS_FIELD_NUMBER: _builtins.int
     completion_id: _builtins.int
     signal_id: _builtins.int
     signal_name: _builtins.str
@@ -2697,6 +2702,12 @@ class Notification(_message.Message):
     def update(self) -> Global___UpdateRequest:
         """Holdfast extension"""
 
+    @_builtins.property
+    def seals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Holdfast extension: if a call or an attach has repeated a key under a codec, the seals of the first input and of
+        its own; see features/events.py. If they hold different digests, the SDK fails it with 422.
+        """
+
     def __init__(
         self,
         *,
@@ -2716,10 +2727,11 @@ class Notification(_message.Message):
         standing_work: _builtins.int | None = ...,
         failed_step: _builtins.str = ...,
         ending: _builtins.int = ...,
+        seals: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work", "completion_id", b"completion_id", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "standing_work", b"standing_work", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work", "completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "ending", b"ending", "failed_step", b"failed_step", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "signal_id", b"signal_id", "signal_name", b"signal_name", "standing_work", b"standing_work", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work", "completion_id", b"completion_id", "details", b"details", "dropped_bytes", b"dropped_bytes", "ending", b"ending", "failed_step", b"failed_step", "failure", b"failure", "id", b"id", "invocation_id", b"invocation_id", "list_range", b"list_range", "permit_index", b"permit_index", "result", b"result", "seals", b"seals", "signal_id", b"signal_id", "signal_name", b"signal_name", "standing_work", b"standing_work", "state_keys", b"state_keys", "update", b"update", "value", b"value", "void", b"void"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__standing_work: _TypeAlias = _typing.Literal["standing_work"]  # noqa: Y015
     _WhichOneofArgType__standing_work: _TypeAlias = _typing.Literal["_standing_work", b"_standing_work"]  # noqa: Y015

@@ -142,6 +142,8 @@ class ApplyContext:
             if standing_work is not None or failed_step or ending:
                 notes = Notification(standing_work=standing_work, failed_step=failed_step, ending=ending)
                 body += notes.SerializeToString()
+            if sink.seals:
+                body += Notification(seals=sink.seals).SerializeToString()
             self.send(InvocationResponse(sink, body, standing_work or 0))
 
     def declaration_to_store(self, declaration: str) -> str:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 import msgspec
+
+from holdfast_proto.protocol_pb2 import Header
 
 SUBSCRIPTIONS = "holdfast.on"
 """The metadata key of a handler that lists the names of its events, separated by spaces."""
@@ -15,10 +18,16 @@ POSITION_HEADER = "x-holdfast-event-position"
 CODED_HEADER = "x-holdfast-coded"
 """The request header that indicates that the caller uses a codec, and can decode an encoded response."""
 CODED_AT_RANDOM = "random"
-"""Its value if that codec encodes a body differently each time, so that a node can't compare two requests."""
+"""Its value when a client repeats a request that got 422, because only the ciphertexts are known to differ."""
 CODED_DIGEST_CHARACTERS = 16
-"""In a call with an idempotency key, its value is two digests of this length. The first is of an encoded constant, so
-it changes with the codec's key, and each time if the codec is random. If it agrees, the second tells inputs apart."""
+"""In a call with an idempotency key, its value begins with a digest of this length, of an encoded constant. That
+changes with the sender's types, with the codec's key, and each time if the codec is random. The input's *seal* follows:
+its encoded digest, in base64. A node can compare the seals of two calls that begin alike; otherwise only a sender can.
+"""
+SEAL_CHARACTERS_MAX = 1_024
+"""The longest seal, since it is stored for as long as the key. That of Fernet has about 170 characters."""
+SEAL_REASON = "seal:"
+"""The reason of a client's 422 if the seal of the first input follows it."""
 
 NAME_CHARACTERS_MAX = 128
 KEY_BYTES_MAX = 1_024
@@ -35,6 +44,12 @@ TIMED_OUT, MISSED, TOO_MANY = 408, 410, 429
 """The codes with which a wait fails."""
 
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._:-]*")
+
+
+def seal_among(headers: Iterable[Header]) -> str:
+    """Return the seal in a call's `CODED_HEADER`; nothing if it has none, or one that is too long."""
+    seal = next((header.value for header in headers if header.key == CODED_HEADER), "")[CODED_DIGEST_CHARACTERS:]
+    return seal if seal.isascii() and len(seal) <= SEAL_CHARACTERS_MAX else ""
 
 
 class BadEvent(ValueError):

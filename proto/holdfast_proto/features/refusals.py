@@ -17,6 +17,8 @@ HOLD_METADATA = "x-holdfast-hold-seconds"
 """Trailing metadata that means the same as ``IngressError.hold_seconds``."""
 WORK_PAUSED = 424
 """The code with which an embedded node ends a wait for paused work. The message begins with that work's id."""
+OTHER_INPUT_MESSAGE = "this idempotency key was used before, with other input; nothing was started"
+"""The message of a handler's 422, which a node or, under a codec, the SDK decides on."""
 NOTHING_STARTED = "; nothing was started"
 """The end of a refusal's message. A client removes it if an earlier try of the call may have been started."""
 

@@ -227,7 +227,7 @@ TRAITS: Mapping[int, Traits] = {
     M.ATTACH_INVOCATION: Traits(
         message=pb.AttachInvocationCommandMessage, format=1, access=Access.NONE, needs_own_sdk=False,
         reach=Reach.OWN, reset=OnReset.RETRIES, delay=Delay.NONE, is_idle=False,
-        payload_field=None, ignored_fields=(),
+        payload_field=None, ignored_fields=("seal",),
         issued_as="attach", awaited_as="result of", visible=Visible.ALL,
     ),
     M.GET_INVOCATION_OUTPUT: Traits(

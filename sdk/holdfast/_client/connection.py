@@ -12,12 +12,12 @@ from typing import Any, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from holdfast._calls.error_texts import make_readable, readable
-from holdfast._calls.repeated_keys import coded_digests, sorted_digest, with_sorted_dicts
+from holdfast._calls.repeated_keys import coded_digests, digest_to_seal, seals_differ, sorted_digest, with_sorted_dicts
 from holdfast.codec import CODED_HEADER, PLAINTEXT, Codec, decode, encode
 from holdfast.ingress_errors import IngressError
 from holdfast_proto import admin_pb2 as admin
 from holdfast_proto import ingress_pb2 as pb
-from holdfast_proto.features.events import CODED_AT_RANDOM
+from holdfast_proto.features.events import CODED_AT_RANDOM, CODED_DIGEST_CHARACTERS, SEAL_REASON
 from holdfast_proto.features.workflow_messages import START_HEADER, start_body, start_text
 from holdfast_proto.names.namespaces import DEFAULT
 from holdfast_proto.values.bodies import SORTED_BYTES_MAX, digest_of
@@ -136,7 +136,7 @@ class CodedConnection(Connection):
         """Implement `add_digest`. A key that a client of 0.10.0 has used has only the first of these."""
         if sorted_body != body:
             request.sorted_digest = digest_of(encode(self._codec, sorted_body))
-        request.headers[CODED_HEADER] = coded_digests(self._codec, sorted_digest(sorted_body))
+        request.headers[CODED_HEADER] = coded_digests(self._codec, digest_to_seal(sorted_body, request.declaration))
 
     def decoded(self, body: bytes) -> bytes:
         """Return a stored body as its sender wrote it."""
@@ -155,10 +155,17 @@ class CodedConnection(Connection):
         try:
             return await submit()
         except IngressError as error:
-            if error.code != OTHER_BODY or encode(self._codec, body) == request.body:
+            if error.code != OTHER_BODY or self._is_other_input(request, body, error):
                 raise
         request.headers[CODED_HEADER] = CODED_AT_RANDOM
         return await submit()
+
+    def _is_other_input(self, request: pb.InvokeRequest, body: bytes, refusal: IngressError) -> bool:
+        """A refusal has no seal if the node or the first sender runs 0.10.0, or the first input was plain text."""
+        if not refusal.reason.startswith(SEAL_REASON):
+            return encode(self._codec, body) == request.body
+        own = request.headers[CODED_HEADER][CODED_DIGEST_CHARACTERS:]
+        return seals_differ(self._codec, (refusal.reason.removeprefix(SEAL_REASON), own))
 
     async def attach(self, request: pb.AttachRequest) -> pb.InvokeResponse:
         return self._decode(await self._explained(self._connection.attach(request)))

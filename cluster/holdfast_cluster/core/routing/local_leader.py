@@ -76,7 +76,7 @@ from holdfast_partition_processor.model.features.stream import size_of
 from holdfast_partition_processor.model.ids import publication_id
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.tables import EVENT_PUBLICATIONS, EVENT_WAITS
-from holdfast_proto.features.events import Receipt
+from holdfast_proto.features.events import SEAL_REASON, Receipt
 from holdfast_proto.features.refusals import Reason
 from holdfast_proto.names.identifiers import decode_invocation_id
 
@@ -328,9 +328,8 @@ class LocalLeader(RequestHolder):
             message = reply.detail or "the workflow method was already invoked"
             self._refuse(request, IngressError(409, message, invocation_id=request.id))
             return
-        if previously and self._has_other_body(question.command):
-            message = "this idempotency key was used before, with another body; nothing was started"
-            self._refuse(request, IngressError(422, message, invocation_id=request.id))
+        if previously and (other_body := self._other_body(question.command)):
+            self._refuse(request, other_body)
         elif isinstance(question, StartCall):
             request.state = _JOINED if previously else None
             request.on_submitted()
@@ -391,12 +390,14 @@ class LocalLeader(RequestHolder):
         else:
             self._answer(request, Result(result.value, result.failure))
 
-    def _has_other_body(self, command: Invoke) -> bool:
-        """Return whether the first call with this idempotency key had a different body."""
-        if command.idempotency_key is None:
-            return False
-        row = self.processor.invocation(command.id)
-        return row is not None and original_input.differs_by_value(self.processor.storage, row, command)
+    def _other_body(self, command: Invoke) -> IngressError | None:
+        """Return the error for a call if the first one with its idempotency key had a different body."""
+        row = None if command.idempotency_key is None else self.processor.invocation(command.id)
+        if row is None or not original_input.differs_by_value(self.processor.storage, row, command):
+            return None
+        seal = original_input.seal_of(command) and original_input.first_seal(self.processor.storage, row)
+        message = "this idempotency key was used before, with another body; nothing was started"
+        return IngressError(422, message, invocation_id=row.id, reason=seal and SEAL_REASON + seal)
 
     # ------------------------------------------------------------ reads
 

@@ -141,7 +141,8 @@ def _call_existing(context: ApplyContext, update: InvocationUpdate, command: c.I
     if command.sink is None or not retention.is_workflow(update.row):  # A handler's call of a workflow is refused.
         _join(context, update, command)
     if not retention.is_workflow(update.row):
-        _attach_to_existing(context, update, command, Outcome.PREVIOUSLY_ACCEPTED)
+        sealed = used_keys.with_own_seal(context, command)
+        _attach_to_existing(context, update, sealed, Outcome.PREVIOUSLY_ACCEPTED)
     elif command.by is c.InvokedBy.SCHEDULE and context.format >= SCHEDULED_WORKFLOWS_FORMAT:
         _repeat_scheduled_workflow(context, update, command)
     else:
@@ -323,6 +324,8 @@ def apply_attach(context: ApplyContext, command: c.Attach) -> None:
 
 def _subscribe(context: ApplyContext, update: InvocationUpdate, sink: c.ResponseSink) -> None:
     """Send the invocation's result to ``sink``, immediately or when the invocation completes."""
+    if sink.seals:
+        sink = used_keys.with_seals(context, update.row, sink)
     if update.row.status is Status.COMPLETED:
         result = _result(context, update)
         standing = standing_work.for_sink(context, update.row, sink)

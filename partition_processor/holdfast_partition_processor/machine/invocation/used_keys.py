@@ -3,7 +3,8 @@
 A handler's call with other input fails with 422, like a client's, which its leader refuses. A handler's send has no
 result to fail, so it is listed as unconsumed, and its sender gets the 422 if it asks for the result. For that, the row
 of the key's holder lists the callers that it has refused. One whose call has failed knows that the key names other
-work, so it may attach to that.
+work, so it may attach to that. If only a holder of the codec can compare the inputs, the call waits like a repeat, and
+the caller's SDK compares them when the result arrives.
 
 A repeat that comes over a day after the work has succeeded may be a late duplicate, or new work from a program that
 reuses its key every week. Nothing tells the two apart, so it is reported as a dropped start, unless the handler sets
@@ -11,6 +12,8 @@ the retention of its keys.
 """
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.invocation import dropped_starts
@@ -20,9 +23,10 @@ from holdfast_partition_processor.model import command as c
 from holdfast_partition_processor.model.cluster.release import COMPARED_CALLS_FORMAT, LASTING_KEYS_FORMAT
 from holdfast_partition_processor.model.invocation import Invocation, Status
 from holdfast_partition_processor.model.operations.failed_work import LATE_REPEAT_MS
+from holdfast_proto.features.refusals import OTHER_INPUT_MESSAGE
 from holdfast_proto.journal.framing import MessageType
 
-OTHER_INPUT = c.Failure(422, "this idempotency key was used before, with other input; nothing was started")
+OTHER_INPUT = c.Failure(422, OTHER_INPUT_MESSAGE)
 REFUSED_CALLERS_MAX = 256
 """The latest refused callers that a row lists. Each costs 26 bytes whenever the row is written."""
 _BY_SEND = b"s"
@@ -52,6 +56,19 @@ def refuse_other_input(context: ApplyContext, holder: InvocationUpdate, call: c.
     if differs and call.sink is not None:
         context.respond(call.sink, value=None, failure=OTHER_INPUT)
     return differs
+
+
+def with_own_seal(context: ApplyContext, call: c.Invoke) -> c.Invoke:
+    """Return a repeated call with the seal of its input in its sink, if a codec has given it one."""
+    if call.sink is None or context.format < COMPARED_CALLS_FORMAT or not (seal := original_input.seal_of(call)):
+        return call
+    return replace(call, sink=replace(call.sink, seals=(seal,)))
+
+
+def with_seals(context: ApplyContext, holder: Invocation, sink: c.ResponseSink) -> c.ResponseSink:
+    """Add the first input's seal to that of the caller, which gets both with the result."""
+    first = original_input.first_seal(context.storage, holder)
+    return replace(sink, seals=(first, sink.seals[-1]) if first else ())
 
 
 def refuses_attach(holder: Invocation, sink: c.ResponseSink) -> bool:

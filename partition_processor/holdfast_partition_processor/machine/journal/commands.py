@@ -85,6 +85,7 @@ from holdfast_partition_processor.model.operations.failed_work import DEFAULT_RE
 from holdfast_partition_processor.model.tables import Promise, TimerKind
 from holdfast_partition_processor.model.telemetry.trace import TRACEPARENT, TRACESTATE
 from holdfast_proto import protocol_pb2 as pb
+from holdfast_proto.features.events import SEAL_CHARACTERS_MAX
 from holdfast_proto.features.workflow_messages import split_start
 from holdfast_proto.journal.framing import FRAME_BYTES_MAX, SIGNAL_CANCEL, completion_of, value_prefix
 from holdfast_proto.journal.framing import MessageType as M
@@ -452,6 +453,8 @@ def attach(
         _complete(context, update, M.ATTACH_INVOCATION, message, failure=Failure(invalid_commands.CODE, str(error)))
         return
     sink = _sink(update, M.ATTACH_INVOCATION, message)
+    if message.seal and context.format >= COMPARED_CALLS_FORMAT:
+        sink = replace(sink, seals=(message.seal[:SEAL_CHARACTERS_MAX],))
     namespace = access.sender_namespace(context, update.row)
     run = None
     if message.HasField("workflow_target") and context.format >= STAND_INS_FORMAT:

@@ -50,11 +50,13 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.action import DetachedStepsKilled, Outcome, StallChanged
 from holdfast_partition_processor.model.cluster.release import (
     CALLEE_REMEDIES_FORMAT,
+    COMPARED_CALLS_FORMAT,
     GONE_CALLEES_FORMAT,
     KEPT_FAILURES_FORMAT,
 )
 from holdfast_partition_processor.model.failures import KILLED
 from holdfast_partition_processor.model.invocation import Invocation, Reset, Status
+from holdfast_proto.features.events import seal_among
 from holdfast_proto.journal.framing import MessageType as M
 from holdfast_proto.journal.journal_commands import CALLS, OnReset, commands_where
 from holdfast_proto.names.identifiers import decode_invocation_id, encode_invocation_id, seed_of
@@ -388,7 +390,8 @@ def _await_results(context: ApplyContext, new: InvocationUpdate, plan: ResetPlan
             continue
         elif command.code == M.CALL:
             callee, number = run.callee_of(command), command.message.result_completion_id
-            sink = c.ResponseSink(new.id, number, M.CALL_COMPLETION, new.row.incarnation)
+            seal = seal_among(command.message.headers) if context.format >= COMPARED_CALLS_FORMAT else ""
+            sink = c.ResponseSink(new.id, number, M.CALL_COMPLETION, new.row.incarnation, (seal,) if seal else ())
             if new.is_completed(context, number):  # Its result came late.
                 continue
             if callee in cancelled or (plan.cancellations and command.index < run.reaction):

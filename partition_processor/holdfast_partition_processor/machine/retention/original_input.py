@@ -9,7 +9,8 @@ digest with its sets sorted too. A handler's is in the input. A client's is the 
 releases store unchanged for as long as the key. Two bodies are also the same if only a release of their sender has made
 them differ; see `outlines`.
 
-Encoded bodies can be compared only if their senders have the same types, and a codec that encodes equal values alike.
+Encoded bodies can be compared only if their senders have the same types. A node can do that if the codec encodes equal
+values alike. Otherwise it hands the `first_seal` to the second sender.
 """
 
 from __future__ import annotations
@@ -26,7 +27,13 @@ from holdfast_partition_processor.model.command import Invoke, InvokedBy
 from holdfast_partition_processor.model.ids import UUID_BYTES
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
-from holdfast_proto.features.events import CODED_AT_RANDOM, CODED_DIGEST_CHARACTERS, CODED_HEADER, EVENT_HEADER
+from holdfast_proto.features.events import (
+    CODED_AT_RANDOM,
+    CODED_DIGEST_CHARACTERS,
+    CODED_HEADER,
+    EVENT_HEADER,
+    seal_among,
+)
 from holdfast_proto.journal.framing import CODEC_MARK, HEADER_BYTES
 from holdfast_proto.values import outlines
 from holdfast_proto.values.bodies import DIGEST_BYTES, SORTED_BYTES_MAX, digest_of, sorted_json
@@ -44,7 +51,7 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
     types: str | None = None
     """A digest of the sender's types; None unless the body is encoded."""
     coded_digests: str = ""
-    """Those of `CODED_HEADER`, if it has them."""
+    """The value of `CODED_HEADER`, if it has a seal."""
 
 
 def keep_digest(context: ApplyContext, update: InvocationUpdate) -> None:
@@ -88,6 +95,18 @@ def _differs(storage: t.TableReader, row: Invocation, call: Invoke, *, is_asked:
     return first.coded_digests != again.coded_digests if codec and first.coded_digests.startswith(codec) else is_asked
 
 
+def seal_of(call: Invoke) -> str:
+    """Return the seal of a call's input, or nothing."""
+    return seal_among(_entry(call.input).headers) if CODED_HEADER.encode() in call.input else ""
+
+
+def first_seal(storage: t.TableReader, row: Invocation) -> str:
+    """Return the seal of the input that the invocation was created with, or nothing."""
+    if (kept := _kept_summary(row)) is not None:
+        return kept.coded_digests[CODED_DIGEST_CHARACTERS:]
+    return "" if (stored := _stored_entry(storage, row)) is None else seal_among(stored.headers)
+
+
 def may_be_reordered(storage: t.TableReader, row: Invocation, call: Invoke) -> bool:
     """Return whether equal values may differ in their order, because a handler on 0.10.0 has sent no digest."""
     entry = _entry(call.input)
@@ -114,8 +133,7 @@ def event_name(call: Invoke) -> str | None:
 def _summary(entry: pb.InputCommandMessage) -> _Summary:
     body, declaration, sent = entry.value.content, _declaration(entry), entry.sorted_digest
     digests = tuple(sorted({digest_of(sorted_json(body)), sent} - {b""}))
-    coded = _header(entry, CODED_HEADER) or ""
-    coded = coded if len(coded) == 2 * CODED_DIGEST_CHARACTERS else ""
+    coded = (seal_among(entry.headers) and _header(entry, CODED_HEADER)) or ""
     if not (coded or body.startswith(CODEC_MARK)):  # A codec leaves an empty body as it is.
         return _Summary(digests, bool(sent), outlines.outline_of(body, declaration))
     return _Summary(digests, types=declaration.digest[:DIGEST_BYTES], coded_digests=coded)

@@ -321,6 +321,8 @@ def required_format(command: c.Command) -> int:
             return required_format(action)
         case c.InvocationResponse(threads=threads) if threads:
             return LEFT_THREADS_FORMAT
+        case c.InvocationResponse(sink=sink) | c.Attach(sink=sink) | c.ResetCallee(sink=sink) if sink and sink.seals:
+            return COMPARED_CALLS_FORMAT
         case c.GatheringVerdict(ending=ending) if ending:
             return ENDINGS_FORMAT
         case SetFailureRules(rules=rules) if rules.describes_keys:

@@ -20,11 +20,12 @@ from typing import Any
 from google.protobuf.message import Message
 
 from holdfast._calls.error_texts import class_of_trace, frames_and_classes
-from holdfast._calls.repeated_keys import coded_digests
+from holdfast._calls.repeated_keys import coded_digests, seals_differ
 from holdfast._calls.wire import utf8_safe
 from holdfast._handler.attempt.coded_errors import CodedErrors
+from holdfast._handler.attempt.sent_seals import SentSeals
 from holdfast._handler.journal.journal import Journal
-from holdfast._handler.journal.rules import CODED_ERROR_RULES
+from holdfast._handler.journal.rules import CODED_ERROR_RULES, SEAL_RULES
 from holdfast._handler.journal.size import UNMEASURED_BYTES_MAX
 from holdfast.codec import CODED_HEADER, Codec, CodecFailed, decode, encode
 from holdfast_proto import endpoint_pb2 as ep
@@ -32,6 +33,7 @@ from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features import events
 from holdfast_proto.features.endings import FAILURE_HEADER
 from holdfast_proto.features.gathering import Item, ItemResult, pack, unpack_items, unpack_results
+from holdfast_proto.features.refusals import OTHER_INPUT_MESSAGE
 from holdfast_proto.features.workflow_messages import START_HEADER, start_body, start_text
 from holdfast_proto.journal.framing import HEADER, HEADER_BYTES, MessageType, encode_frame, is_notification
 from holdfast_proto.journal.journal_commands import COMMAND_MESSAGES, TRAITS, WITH_HEADERS
@@ -71,6 +73,7 @@ class AttemptPayloads:
         "_journal",
         "_loop",
         "_output",
+        "_sent",
         "_thread",
     )
 
@@ -78,6 +81,7 @@ class AttemptPayloads:
         """The codec is called only on ``loop``, which runs in the thread with the id ``thread``."""
         self._codec = codec
         self._errors = CodedErrors(codec)
+        self._sent = SentSeals()
         self._journal = journal
         self._loop = loop
         self._thread = thread
@@ -97,6 +101,10 @@ class AttemptPayloads:
             return start.SerializeToString()
         if is_notification(code):
             notification = pb.Notification.FromString(body)
+            self._sent.note_notification(notification)
+            if notification.seals and seals_differ(codec, notification.seals):
+                refusal = pb.Failure(code=422, message=OTHER_INPUT_MESSAGE)
+                return pb.Notification(completion_id=notification.completion_id, failure=refusal).SerializeToString()
             try:
                 _convert(notification, _VALUE, codec, decode)
             except CodecFailed as error:
@@ -134,6 +142,7 @@ class AttemptPayloads:
             self._decode_batch(message)
         if code in WITH_HEADERS or code == MessageType.INPUT:
             _convert_start(message, codec, decode)
+            self._sent.note_command(message)
             coded = _take_header(message)
             self._encodes_output |= code == MessageType.INPUT and (coded or _is_scheduled(message))
         return message.SerializeToString()
@@ -218,6 +227,10 @@ class AttemptPayloads:
             return encode_frame(code, progress.SerializeToString())
         if code == MessageType.RUN:
             return encode_frame(code, _convert_step_mark(frame[HEADER_BYTES:], self._codec, encode), flags)
+        if code == MessageType.ATTACH_INVOCATION:
+            attach = pb.AttachInvocationCommandMessage.FromString(frame[HEADER_BYTES:])
+            attach.seal = self._sent.seal_for(attach)
+            return encode_frame(code, attach.SerializeToString(), flags) if attach.seal else frame
         if code == MessageType.CHECKPOINT:
             checkpoint = ep.Checkpoint.FromString(frame[HEADER_BYTES:])
             checkpoint.input = encode(self._codec, checkpoint.input)
@@ -241,8 +254,16 @@ class AttemptPayloads:
         if code in WITH_HEADERS:
             _convert_start(message, self._codec, encode)
             headers: Any = getattr(message, "headers")  # noqa: B009 - a field of only some messages
-            headers.add(key=CODED_HEADER, value=_take_digest(message, self._codec) or "1")
+            headers.add(key=CODED_HEADER, value=self._coded_header(message))
+            self._sent.note_command(message)
         return encode_frame(code, message.SerializeToString(), flags)
+
+    def _coded_header(self, message: Any) -> str:
+        """Return the value of `CODED_HEADER`. A call's digest moves into it, encoded."""
+        if not (digest := getattr(message, "sorted_digest", b"")):
+            return "1"
+        message.sorted_digest = b""
+        return coded_digests(self._codec, digest) if self._journal.rules >= SEAL_RULES else "1"
 
     def _with_encoded_errors(self, code: int, frame: bytes, flags: int) -> bytes:
         """Return the frame with the error of an attempt, of a step's execution or in a command encoded."""
@@ -320,14 +341,6 @@ def _convert_start(message: Any, codec: Codec, convert: Convert) -> None:
     for header in message.headers:
         if header.key == START_HEADER:
             header.value = start_text(convert(codec, start_body(header.value)))
-
-
-def _take_digest(message: Any, codec: Codec) -> str:
-    """Remove a call's digest, and return it encoded; nothing if it has none."""
-    if not (digest := getattr(message, "sorted_digest", b"")):
-        return ""
-    message.sorted_digest = b""
-    return coded_digests(codec, digest)
 
 
 def _convert_step_mark(body: bytes, codec: Codec, convert: Convert) -> bytes:

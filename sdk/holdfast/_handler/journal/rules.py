@@ -100,6 +100,8 @@ LOSSLESS_RULES = 6
 """Keys and time zones survive; see `_values.notes`. What else an open type converts is recorded or refused."""
 FIT_RULES = 6
 """An input is read only as its declaration says, and without losing a field; see `attempt.fit`."""
+SEAL_RULES = 6
+"""A keyed call under a codec has a seal, and fails if its result comes with another; see `_calls.repeated_keys`."""
 CURRENT_RULES = 6
 
 

@@ -49,6 +49,10 @@ class SizeLimit(msgspec.Struct, eq=False):
         self._encoder = encoder
 
     @property
+    def has_codec(self) -> bool:
+        return self._encoder is not None
+
+    @property
     def place_bytes(self) -> int:
         """The room to leave for the fields that follow a command's body, where those are not known."""
         return self.bytes_max // PLACE_SHARE

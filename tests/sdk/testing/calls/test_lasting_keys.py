@@ -24,7 +24,7 @@ from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.operations.failed_work import DropFailures
 from holdfast_proto.values.bodies import digest_of
 from tests.sdk.testing.errors.test_kept_failures import Shop
-from tests.sdk.testing.scrambled_codec import SECRET
+from tests.sdk.testing.scrambled_codec import SECRET, Scrambled
 from tests.sdk.testing.step_tools import detail_of, unconsumed
 
 
@@ -357,7 +357,7 @@ REPEATS = {
 
 @pytest.mark.parametrize("later", ["1s", "3d"])
 @pytest.mark.parametrize("begins", ["client", "handler"])
-@pytest.mark.parametrize("codec", [None, Keyed()], ids=["plain", "coded"])
+@pytest.mark.parametrize("codec", [None, Keyed(), Scrambled()], ids=["plain", "coded", "random"])
 @pytest.mark.parametrize("name", REPEATS)
 async def test_only_the_order_of_lists_counts(name: str, codec: Any, begins: str, later: str) -> None:
     kind, *values = REPEATS[name]
@@ -385,7 +385,7 @@ async def test_a_handler_matches_json_that_came_without_a_digest(body: bytes, la
         assert (await engine.call(relay, 0), await code_of(engine.call(relay, 1))) == ("taken", 422)
 
 
-@pytest.mark.parametrize("codec", [None, Keyed()], ids=["plain", "coded"])
+@pytest.mark.parametrize("codec", [None, Keyed(), Scrambled()], ids=["plain", "coded", "random"])
 async def test_a_call_by_name_has_a_digest_too(codec: Any) -> None:
     kind, *values = REPEATS["tuple beside a set"]
     shop, _, _ = keyed_relay(kind, [])
@@ -401,11 +401,11 @@ async def test_a_call_by_name_has_a_digest_too(codec: Any) -> None:
 
 def send_no_digests(patch: pytest.MonkeyPatch) -> None:
     """Make handlers call as those of 0.10.0 do."""
-    patch.setattr("holdfast._handler.features.calls.sorted_digest", lambda body: b"")
+    patch.setattr("holdfast._handler.features.calls.Calls._digest", lambda *arguments: b"")
 
 
 @pytest.mark.parametrize("later", ["1s", "3d"])
-@pytest.mark.parametrize("codec", [None, Keyed()], ids=["plain", "coded"])
+@pytest.mark.parametrize("codec", [None, Keyed(), Scrambled()], ids=["plain", "coded", "random"])
 @pytest.mark.parametrize("old", [0, 1], ids=["first", "second"])
 @pytest.mark.parametrize("name", ["set", "large dict"])
 async def test_a_handler_without_digests_causes_no_422(name: str, old: int, codec: Any, later: str) -> None:

@@ -51,6 +51,8 @@ class Bank:
 
         @bank.handler
         async def both(ctx: Context, amounts: list[int]) -> list[int]:
+            ctx.options(idempotency_key="k").send(pay, amounts[0])
+            ctx.options(idempotency_key="k").send(pay, amounts[1])
             calls = [ctx.call(pay, cents, idempotency_key="k") for cents in amounts]
             results = await asyncio.gather(*calls, return_exceptions=True)
             await ctx.sleep("1d")

@@ -333,7 +333,7 @@ async def test_a_handler_that_only_runs_steps_can_be_paused() -> None:
         assert began.qsize() <= 1
 
 
-async def test_under_a_codec_only_python_clients_may_reorder_a_repeated_body() -> None:
+async def test_under_a_codec_python_clients_may_reorder_a_repeated_body() -> None:
     service = Service("auctions")
 
     class Compressed:
@@ -347,8 +347,9 @@ async def test_under_a_codec_only_python_clients_may_reorder_a_repeated_body() -
             await engine.call(bid, bids, idempotency_key="typed")
         raw = engine.options(idempotency_key="raw", headers={"content-type": "application/json"})
         await raw.call_by_name("auctions", "bid", b'{"a":1,"b":2}')
+        await raw.call_by_name("auctions", "bid", b'{"b":2,"a":1}')
         with pytest.raises(IngressError) as refused:
-            await raw.call_by_name("auctions", "bid", b'{"b":2,"a":1}')
+            await raw.call_by_name("auctions", "bid", b'{"b":1,"a":2}')
         assert refused.value.code == 422
 
 

@@ -1,14 +1,21 @@
 """A renamed field of state waits however the handler comes by its class, and under whichever name it is stored."""
 
 import sys
+from dataclasses import field, make_dataclass
 from types import ModuleType
 
 import pytest
 
-from holdfast._handler.attempt.newer_fields import DroppedField, check_fields
+from holdfast._handler.attempt.newer_fields import DroppedField, check_fields, wait_for_fields
+from holdfast._handler.journal.journal import Journal
 from holdfast._serving.worker.named_types import named_types
 from holdfast.serde import serde_for, serde_of
-from holdfast_partition_processor.catalog.newer_fields import TYPES_METADATA, field_history, lost_by
+from holdfast_partition_processor.catalog.newer_fields import (
+    TYPES_METADATA,
+    encoded_lost_fields,
+    field_history,
+    lost_by,
+)
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import endpoint_pb2 as ep
 
@@ -108,3 +115,33 @@ def test_a_class_that_moves_is_told_from_its_namesake(release, fields):
     else:
         with pytest.raises(DroppedField):
             read(written(credit=700), *new)
+
+
+def naming(kind):
+    return lambda: kind
+
+
+def after_releases(*kinds):
+    """Return what attempts are told after a release with each class, 100 days apart."""
+    row = None
+    for number, kind in enumerate(kinds, 1):
+        new = deployment((TYPES_METADATA, named_types([naming(kind)])))
+        row = deployment(*new.metadata, *field_history([], [row] if row else [], new, number * 100 * 86_400_000))
+    return ep.Open.FromString(encoded_lost_fields(row)).lost_fields
+
+
+def counting(name, *fields):
+    return make_dataclass(name, [(each, int, field(default=0)) for each in fields])
+
+
+@pytest.mark.parametrize("between", [counting("Purse", "balance"), counting("Wallet", "balance")])
+def test_dormant_state_waits_long_after_its_class_and_its_field_were_renamed(between):
+    old, new, content = counting("Wallet", "credit"), counting("Purse", "balance"), b'{"credit":700}'
+    lost = after_releases(old, between, new, new)
+    with pytest.raises(DroppedField):
+        wait_for_fields(Journal("id", 1_000, "wallet/show"), lost, content, new(), serde_for(new))
+
+
+@pytest.mark.parametrize("new", [counting("Purse", "credit"), counting("Purse", "credit", "visits", "bonus")])
+def test_a_class_that_has_no_successor_with_a_renamed_field_is_forgotten(new):
+    assert not after_releases(counting("Wallet", "credit", "visits"), new, new)

@@ -28,6 +28,11 @@ def mark_of(data: bytes) -> bytes:
     return BASE64_MARK if data.endswith(BASE64_MARK) else b""
 
 
+def with_mark(data: bytes, value: Any) -> bytes:
+    """Return ``data``, which msgspec has encoded from ``value``, with the mark if it needs one."""
+    return data if mark_of(data) or not holds_bytes(value) else data + BASE64_MARK
+
+
 def holds_bytes(value: Any) -> bool:
     """Return whether a value that msgspec has encoded has bytes outside pydantic's models."""
     level = [msgspec.to_builtins(value, builtin_types=BINARY, enc_hook=_items_or_id)]

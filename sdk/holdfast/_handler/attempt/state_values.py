@@ -17,14 +17,17 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mistakes import write_value
 from holdfast._handler.journal.rules import FIT_RULES, LOSSLESS_RULES, READING_RULES
 from holdfast._sdk_logger import SdkLogger
-from holdfast._values.changes import cached_by_class
+from holdfast._values.bytes_as_text import has_read_bytes_as_text
+from holdfast._values.changes import cached_by_class, type_parts
 from holdfast._values.factories import fields_of, readable_classes
 from holdfast._values.fields import unread_members
 from holdfast._values.layouts import array_fields, has_read_text_as_bytes, may_have_layout, with_layout
+from holdfast._values.mode import MODE
+from holdfast._values.nested_bytes import BINARY, with_mark
 from holdfast._values.notes import for_reader
 from holdfast._values.unions import choices_of, with_text_marked
 from holdfast.errors import InvalidValue
-from holdfast.serde import BytesSerde, Serde, as_serde, type_name
+from holdfast.serde import BytesSerde, JsonSerde, Serde, as_serde, type_name
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.values.notes import BASE64_MARK
 from holdfast_proto.values.schemas import AS_TEXT
@@ -86,6 +89,8 @@ def state_decoder(
             if content == b"null":
                 return default
             raise _misfit(journal, error) from error.__cause__
+        if content.endswith(BASE64_MARK):
+            _wait_for_bytes(journal, what, serde, content, value)
         if has_fields:
             if invocation.newer_fields and serde is not type_or_serde:  # What a serde has written has no layout.
                 _wait_for_text(journal, invocation, content, value)
@@ -108,6 +113,8 @@ def read_item(
         item = wire.read_value(stable(journal, *place, serde), for_reader(serde, content), what)
     except InvalidValue as error:
         raise _misfit(journal, error) from error.__cause__
+    if content.endswith(BASE64_MARK):
+        _wait_for_bytes(journal, what, serde, content, item)
     if _may_lose_fields(serde):
         if invocation.newer_fields and journal.rules >= FIT_RULES:
             wait_for_fields(journal, invocation.newer_fields, content, item, serde)
@@ -119,9 +126,16 @@ def read_item(
 def write_items(journal: Journal, what: str, serde: Serde[Any], items: list[Any]) -> list[bytes]:
     """Return the bytes of the items of a list. Raises as `write_value` does."""
     values = [write_value(journal, serde, item, what) for item in items]
+    if serde.__class__ is JsonSerde and _names_bytes(serde) and MODE.get().uses_notes:  # As `ctx.set` marks them.
+        values = [with_mark(data, item) for data, item in zip(values, items, strict=True)]
     if serde.__class__ in TYPED_SERDES and _has_layouts(serde):
         return [with_layout(data, item, serde) for data, item in zip(values, items, strict=True)]
     return values
+
+
+@cached_by_class
+def _names_bytes(serde: Any) -> bool:
+    return any(part in BINARY for part in type_parts(serde.type_hint, set()) if isinstance(part, type))
 
 
 @cached_by_class
@@ -135,6 +149,13 @@ def _wait_for_text(journal: Journal, invocation: Invocation, content: bytes, val
         if field.name.startswith(AS_TEXT) and has_read_text_as_bytes(content, value, field.type, field.name[1:]):
             problem = f"a value has the field `{field.name[1:]}` of {field.type} as text, which this version would read"
             raise must_wait(journal, ForeignValue(f"{problem} as bytes. It waits for a release that has text there"))
+
+
+def _wait_for_bytes(journal: Journal, what: str, serde: Serde[Any], content: bytes, value: Any) -> None:
+    """End the attempt if this code has got the base64 of stored bytes as text."""
+    if journal.rules >= FIT_RULES and serde.__class__ in TYPED_SERDES and has_read_bytes_as_text(serde, content, value):
+        problem = f"{what} holds bytes, whose base64 this version would read as text, in {type_name(serde)}"
+        raise must_wait(journal, ForeignValue(f"{problem}. It waits for a release that declares `bytes` there"))
 
 
 def _misfit(journal: Journal, error: InvalidValue) -> InvalidValue:

@@ -6,7 +6,7 @@ a worker declares.
 
 import base64
 from dataclasses import field, make_dataclass
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 import msgspec
 import pydantic
@@ -247,3 +247,48 @@ async def test_a_subclass_that_was_read_lazily_is_not_overwritten_by_a_reader_of
         await engine.call(write["a"])
         with pytest.raises(HandlerFailed, match="field `note` of Noted"):
             await engine.call(change["a"])
+
+
+class Files(TypedDict):
+    data: str
+
+
+def model(**fields: Any) -> Any:
+    return pydantic.create_model("Upload", **{name: (each, ...) for name, each in fields.items()})
+
+
+Extra = pydantic.create_model("Extra", __config__=pydantic.ConfigDict(extra="allow"), name=(str, ...))
+Decoded = make_dataclass(
+    "Decoded",
+    [("data", str)],
+    namespace={"__post_init__": lambda self: vars(self).update(raw=base64.b64decode(self.data))},
+)
+UPLOAD = {"data": b"abc", "name": "file"}
+
+# fmt: off
+NESTED_BYTES = {
+    # The writer's type and value, the reader's type, and whether it waits.
+    "dict": (dict[str, bytes], {"a": b"abc"}, dict[str, str], True),
+    "keys": (dict[bytes, int], {b"abc": 1}, dict[str, int], True),
+    "tuple": (tuple[int, bytes], (1, b"abc"), tuple[int, str | None], True),
+    "typed dict": (dict[str, bytes], {"data": b"abc"}, Files, True),
+    "renamed class": (Binary, Binary(b"abc"), model(data=str), True),
+    "empty": (list[bytes], [b""], list[str], False),
+    "open type": (dict, UPLOAD, dict[str, Any], False),
+    "bare dict": (list[dict], [UPLOAD], list[dict], False),
+    "narrower class": (dict, UPLOAD, model(name=str), False),
+    "model that keeps the rest": (dict, UPLOAD, Extra, False),
+    "annotation that decodes": (dict, UPLOAD, model(data=pydantic.Base64Str, name=str), False),
+    "class that decodes": (dict, {"data": b"abc"}, Decoded, False),
+    "text": (dict[str, str], {"a": "YWJj"}, dict[str, str], False),
+}
+# fmt: on
+
+
+@pytest.mark.parametrize("place", ["state", "list"])
+@pytest.mark.parametrize("name", NESTED_BYTES)
+async def test_bytes_inside_state_are_not_taken_for_the_text_that_a_reader_declares(name, place):
+    written, value, kind, waits = NESTED_BYTES[name]
+    outcome = await read_by(release(kind), release(written, value), place, is_rollback=False)
+    assert outcome != "fallback"
+    assert (outcome == WAITS) is waits

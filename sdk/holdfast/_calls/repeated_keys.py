@@ -52,9 +52,11 @@ def coded_digests(codec: Codec, digest: bytes) -> str:
 
     The digest is encoded, since it would give away a value that can be guessed.
     """
-    constant = digest_of(encode(codec, digest[:_TYPES_BYTES])).hex()[:CODED_DIGEST_CHARACTERS]
-    seal = b64encode(encode(codec, digest)).decode()
-    return constant + seal if len(seal) <= SEAL_CHARACTERS_MAX else "1"
+    encoded, constant = encode(codec, digest), encode(codec, digest[:_TYPES_BYTES])
+    if encode(codec, digest) != encoded:
+        constant = encoded  # A short nonce may recur, and a node would then compare two seals that differ by chance.
+    seal = b64encode(encoded).decode()
+    return digest_of(constant).hex()[:CODED_DIGEST_CHARACTERS] + seal if len(seal) <= SEAL_CHARACTERS_MAX else "1"
 
 
 def seals_differ(codec: Codec, seals: Iterable[str]) -> bool:

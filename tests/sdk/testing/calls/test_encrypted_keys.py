@@ -2,13 +2,16 @@
 
 import asyncio
 import zlib
+from itertools import cycle, permutations
 from typing import Any
 
 import pytest
 from cryptography.fernet import Fernet, MultiFernet
 
 from holdfast import Context, IngressError, Service, TerminalError
+from holdfast._calls.repeated_keys import coded_digests, digest_to_seal
 from holdfast.testing import Engine
+from holdfast_proto.features.events import CODED_DIGEST_CHARACTERS
 from tests.sdk.testing.step_tools import unconsumed
 
 OLD_KEY, NEW_KEY = Fernet.generate_key(), Fernet.generate_key()
@@ -160,3 +163,19 @@ async def test_a_reset_of_a_refused_caller_is_refused_again(how: str) -> None:
         with pytest.raises(TerminalError) as refused:
             await second.result()
         assert (refused.value.code, bank.paid) == (422, [5])
+
+
+def test_a_node_compares_no_seals_of_a_codec_whose_few_nonces_recur() -> None:
+    class Prefixed:
+        def __init__(self, *nonces: bytes) -> None:
+            self.nonces = cycle(nonces)
+
+        def encode(self, data: bytes) -> bytes:
+            return next(self.nonces) + data
+
+        def decode(self, data: bytes) -> bytes:
+            return data[1:]
+
+    digest = digest_to_seal(b"5", "")
+    headers = {coded_digests(Prefixed(*nonces), digest) for nonces in permutations([b"a", b"b", b"c"])}
+    assert len({header[:CODED_DIGEST_CHARACTERS] for header in headers}) == len(headers)

@@ -1,6 +1,7 @@
 """What the bytecode shows of cleanup, for random nests of statements."""
 
 import asyncio
+import dis
 import random
 from contextlib import suppress
 
@@ -204,3 +205,20 @@ def test_what_follows_a_clause(block, caught, clause, after, sequel):
     offset = next(start for start, _, line in code.co_lines() if line == 4)
     is_repeated = block.startswith("for") and clause == "pass"
     assert sequel_of_clause(code, clause_entries(code, offset)[0]) is (Sequel.GOES_ON if is_repeated else sequel)
+
+
+def test_a_function_is_disassembled_once_for_all_questions(monkeypatch):
+    """Each time takes a tenth of a second for an agent framework's main function, and blocks the event loop."""
+
+    async def book(ctx):
+        try:
+            await ctx.reserve()
+        except Exception:  # noqa: BLE001 - the subject of the test
+            await ctx.release()
+
+    code, disassembled, disassemble = book.__code__, [], dis.Bytecode
+    monkeypatch.setattr(dis, "Bytecode", lambda code: disassembled.append(code) or disassemble(code))
+    entries = {entry for offset in range(0, len(code.co_code), 2) for entry in clause_entries(code, offset)}
+    assert Sequel.RETURNS in {sequel_of_clause(code, entry) for entry in entries}
+    assert catching_lines(code)
+    assert disassembled == [code]

@@ -6,15 +6,18 @@ The source would not do: replay depends on the answers, and the file may be miss
 from __future__ import annotations
 
 import dis
-from collections.abc import Collection, Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Collection, Iterator, Mapping
 from enum import Enum, auto
 from functools import lru_cache
-from itertools import pairwise
+from itertools import islice, pairwise
 from math import inf
+from operator import attrgetter
 from types import CodeType
 from typing import Any, cast
 
 _MATCHES = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
+_FILLERS = ("NOP", "EXTENDED_ARG", "NOT_TAKEN")
 _NO_SUCCESSOR = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _EXIT_AWAIT = 2
 """The argument of GET_AWAITABLE at the end of an ``async with``."""
@@ -31,8 +34,16 @@ class _Handlers:
 
     def __init__(self, code: CodeType) -> None:
         bytecode: Any = dis.Bytecode(code)
-        self.instructions = [each for each in bytecode if each.opname not in ("NOP", "EXTENDED_ARG", "NOT_TAKEN")]
+        self.by_offset: dict[int, Any] = {each.offset: each for each in bytecode}
+        self.instructions = [each for each in self.by_offset.values() if each.opname not in _FILLERS]
         self.targets = _exception_targets(bytecode)
+        self.successors, self.predecessors = dict[int, list[int]](), dict[int, list[int]]()
+        for start, end in _edges(self.by_offset):
+            self.successors.setdefault(start, []).append(end)
+            self.predecessors.setdefault(end, []).append(start)
+        self._indexes: dict[int | None, list[int]] = {}  # of the instructions, by where an error leads from them
+        for index, each in enumerate(self.instructions):
+            self._indexes.setdefault(self.targets.get(each.offset), []).append(index)
         starts = [pair for pair in pairwise(self.instructions) if pair[0].opname == "PUSH_EXC_INFO"]
         self.entries = {first.offset: self.targets[first.offset] for first, _ in starts}
         """The handler that begins at each such offset."""
@@ -41,13 +52,12 @@ class _Handlers:
 
     def lines(self, handlers: Collection[int]) -> frozenset[int]:
         lines = set[int]()
-        for instruction in self.instructions:
-            target = self.targets.get(instruction.offset)
+        for target, indexes in self._indexes.items():
             while target is not None and target not in handlers:  # The body of a `try` is no part of its handler.
                 target = self.targets.get(self.entries.get(target, target))
-            line = instruction.positions.lineno
-            if target is not None and line is not None and instruction.opname not in ("PUSH_EXC_INFO", "RERAISE"):
-                lines.add(line)
+            for each in () if target is None else map(self.instructions.__getitem__, indexes):
+                if (line := _line_of(each)) is not None and each.opname not in ("PUSH_EXC_INFO", "RERAISE"):
+                    lines.add(line)
         return frozenset(lines)
 
     def entries_around(self, offset: int) -> Iterator[int]:
@@ -64,22 +74,24 @@ class _Handlers:
         """Return whether it is a ``finally`` block, or has a clause that a plain CancelledError enters."""
         if self.openings[handler].opname == "WITH_EXCEPT_START":
             return False
-        own = [each for each in self.instructions if self.targets.get(each.offset) == handler]
+        own = [self.instructions[index] for index in self._indexes[handler]]
         return not any(each.opname in _MATCHES for each in own) or any(each.argval in _CANCELLATIONS for each in own)
 
     def clauses(self, handler: int, classes: Collection[str]) -> Iterator[tuple[int, bool]]:
         """Yield the first line of each ``except`` clause, and whether it would catch one of the classes."""
-        following = self.openings[handler]
-        for index, match in enumerate(self.instructions):
-            if match.opname in _MATCHES and self.targets.get(match.offset) == handler:
-                header = self.instructions[self.instructions.index(following) : index]
-                yield match.positions.lineno, any(each.argval in classes for each in header)
-                jump = next(each for each in self.instructions[index:] if each.opcode in dis.hasjrel)
-                following = next(each for each in self.instructions if each.offset >= jump.argval)
+        following = self._index_at(self.openings[handler].offset)
+        for index in self._indexes[handler]:
+            if (match := self.instructions[index]).opname in _MATCHES:
+                yield match.positions.lineno, any(each.argval in classes for each in self.instructions[following:index])
+                jump = next(each for each in islice(self.instructions, index, None) if each.opcode in dis.hasjrel)
+                following = self._index_at(jump.argval)
                 if match.opname == "CHECK_EG_MATCH":  # Its jump leads to code that tidies the stack.
-                    following = self.instructions[self.instructions.index(following) + 1]
-        if following.opname == "POP_TOP":
-            yield following.positions.lineno, True
+                    following += 1
+        if (last := self.instructions[following]).opname == "POP_TOP":
+            yield last.positions.lineno, True
+
+    def _index_at(self, offset: int) -> int:
+        return bisect_left(self.instructions, offset, key=attrgetter("offset"))
 
     def catching_clause(self, handler: int, classes: Collection[str] = _CATCHING) -> frozenset[int]:
         """Return the lines of the handler's clause that a cancellation would enter, to judge by the names in it."""
@@ -89,12 +101,18 @@ class _Handlers:
         return frozenset()
 
 
+@lru_cache(maxsize=64)
+def _handlers_of(code: CodeType) -> _Handlers:
+    """The main function of an agent framework takes a tenth of a second to read, and a cancellation asks often."""
+    return _Handlers(code)
+
+
 @lru_cache(maxsize=1_024)
 def handler_lines(code: CodeType, *, only_finally: bool) -> frozenset[int]:
     """Return the lines of the code's ``finally`` blocks, and perhaps of its ``except`` clauses.
 
     Python compiles ``finally`` at least twice, and one copy is an exception handler that matches no class."""
-    found = _Handlers(code)
+    found = _handlers_of(code)
     skipped = ("POP_TOP", "WITH_EXCEPT_START") if only_finally else ("WITH_EXCEPT_START",)
     handlers = {handler for handler, opening in found.openings.items() if opening.opname not in skipped}
     if only_finally:
@@ -107,7 +125,7 @@ def catching_lines(code: CodeType) -> frozenset[int]:
     """Return the lines of the ``except`` clauses that a cancellation would enter.
 
     That includes those for an unknown outcome, which a stopped step raises instead."""
-    found, kinds = _Handlers(code), (_CATCHING, _CATCHING_UNKNOWN)
+    found, kinds = _handlers_of(code), (_CATCHING, _CATCHING_UNKNOWN)
     return frozenset(line for each in found.openings for names in kinds for line in found.catching_clause(each, names))
 
 
@@ -123,7 +141,7 @@ class Sequel(Enum):
 @lru_cache(maxsize=1_024)
 def sequel_of_clause(code: CodeType, entry: int) -> Sequel | None:
     """Judge the clause that an error enters at this offset, if that catches a cancellation only as an Exception."""
-    found = _Handlers(code)
+    found = _handlers_of(code)
     handler = found.targets.get(entry)
     lines = found.catching_clause(handler) if entry in found.entries and handler is not None else None
     if handler is None or not lines or lines == found.catching_clause(handler, _CATCHING_ANY):
@@ -131,9 +149,9 @@ def sequel_of_clause(code: CodeType, entry: int) -> Sequel | None:
     body = lines - {min(lines)} or lines
     if body <= raising_lines(code):
         return Sequel.RAISES
-    instructions = {each.offset: each for each in dis.Bytecode(code)}
+    instructions = found.by_offset
     starts = [at for at, each in instructions.items() if _line_of(each) in body and at >= entry]
-    later = [instructions[at] for at in _reachable(starts, _edges(instructions))]
+    later = [instructions[at] for at in _reachable(starts, found.successors)]
     cleanup = handler_lines(code, only_finally=False)
     is_repeated = any(entry in found.entries_around(each.offset) for each in later)
     waits = any(_is_wait(each) and _line_of(each) not in cleanup for each in later)
@@ -153,14 +171,15 @@ def _is_wait(instruction: dis.Instruction) -> bool:
 @lru_cache(maxsize=1_024)
 def clause_entries(code: CodeType, offset: int) -> tuple[int, ...]:
     """Return the offsets at which an error here may enter handlers, innermost first."""
-    return tuple(_Handlers(code).entries_around(offset))
+    return tuple(_handlers_of(code).entries_around(offset))
 
 
 @lru_cache(maxsize=1_024)
 def may_catch(code: CodeType, offset: int, *, counts_with: bool = True) -> bool:
     """Return whether the code may go on after an error here: through a clause, a ``with``, or a jump out of
     ``finally``."""
-    found, instructions = _Handlers(code), {each.offset: each for each in dis.Bytecode(code)}
+    found = _handlers_of(code)
+    instructions = found.by_offset
     for entry in found.entries_around(offset):
         handler = found.entries[entry]
         if found.openings[handler].opname == "WITH_EXCEPT_START":
@@ -169,7 +188,7 @@ def may_catch(code: CodeType, offset: int, *, counts_with: bool = True) -> bool:
             continue
         if any(found.clauses(handler, ())) and not found.lines({handler}) <= raising_lines(code):
             return True
-        for at in _reachable([entry], _edges(instructions)):
+        for at in _reachable([entry], found.successors):
             if instructions[at].opname.startswith("RETURN") or entry in found.entries_around(at):
                 return True
     return False
@@ -177,7 +196,7 @@ def may_catch(code: CodeType, offset: int, *, counts_with: bool = True) -> bool:
 
 @lru_cache(maxsize=1_024)
 def count_open_withs(code: CodeType, offset: int) -> int:
-    found = _Handlers(code)
+    found = _handlers_of(code)
     handlers = (found.entries[entry] for entry in found.entries_around(offset))
     return sum(found.openings[handler].opname == "WITH_EXCEPT_START" for handler in handlers)
 
@@ -197,7 +216,7 @@ def may_return_true(code: CodeType) -> bool:
 @lru_cache(maxsize=1_024)
 def cleans_up(code: CodeType, offset: int) -> bool:
     """Return whether a CancelledError at this wait would enter ``finally`` or ``except``. A ``with`` does not count."""
-    found = _Handlers(code)
+    found = _handlers_of(code)
     return any(map(found.takes_cancellation, found.handlers_around(offset)))
 
 
@@ -206,9 +225,10 @@ def leads_to_cleanup(code: CodeType, offset: int) -> bool:
     """Return whether a CancelledError at this wait, or after it, may enter cleanup that awaits or sends.
 
     An ``async with`` counts only if it is not open yet. Otherwise the frame shows what kind of exit it has."""
-    found, instructions = _Handlers(code), {each.offset: each for each in dis.Bytecode(code)}
+    found = _handlers_of(code)
+    instructions = found.by_offset
     start = max(at for at in instructions if at <= offset)
-    later = {each for at in _reachable([start], _edges(instructions)) for each in found.handlers_around(at)}
+    later = {each for at in _reachable([start], found.successors) for each in found.handlers_around(at)}
     is_exit = {each for each in later if found.openings[each].opname == "WITH_EXCEPT_START"}
     exits = is_exit.difference(found.handlers_around(offset))
     lines = found.lines({each for each in later - is_exit if found.takes_cancellation(each)})
@@ -224,15 +244,15 @@ def raising_lines(code: CodeType) -> frozenset[int]:
     """Return the lines of the code's ``except`` clauses from which only an error leads out."""
     if not (lines := handler_lines(code, only_finally=False)):
         return lines
-    instructions = {each.offset: each for each in dis.Bytecode(code)}
+    found = _handlers_of(code)
     line_at = {at: line for start, end, line in code.co_lines() if line is not None for at in range(start, end, 2)}
     exits = [
         at
-        for at, each in instructions.items()
+        for at, each in found.by_offset.items()
         if each.opname.startswith("RETURN")
         or (at in line_at and line_at[at] not in lines and each.opname.startswith("CALL"))
     ]
-    leaving = _reachable(exits, [(end, start) for start, end in _edges(instructions)])
+    leaving = _reachable(exits, found.predecessors)
     return lines - {line_at.get(at) for at in leaving}
 
 
@@ -244,10 +264,7 @@ def _edges(instructions: dict[int, dis.Instruction]) -> Iterator[tuple[int, int]
     yield from ((at, each.argval) for at, each in instructions.items() if each.opcode in dis.hasjrel)
 
 
-def _reachable(starts: list[int], edges: Iterable[tuple[int, int]]) -> set[int]:
-    ends: dict[int, list[int]] = {}
-    for start, end in edges:
-        ends.setdefault(start, []).append(end)
+def _reachable(starts: list[int], ends: Mapping[int, list[int]]) -> set[int]:
     pending, reached = [*starts], set(starts)
     while pending:
         pending += (new := [end for end in ends.get(pending.pop(), ()) if end not in reached])

@@ -915,6 +915,7 @@ class Open(_message.Message):
     LOAD_FIELD_NUMBER: _builtins.int
     HAS_LOAD_FIELD_NUMBER: _builtins.int
     AWAITED_SIGNALS_FIELD_NUMBER: _builtins.int
+    AWAITED_BY_FIELD_NUMBER: _builtins.int
     ADDED_FIELDS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     handler: _builtins.str
@@ -1010,6 +1011,8 @@ class Open(_message.Message):
     """selects its reserve of memory; see sessions/loads.py"""
     has_load: _builtins.bool
     """false from a node of 0.10.0"""
+    awaited_by: _builtins.int
+    """the code_digest that came with them, or 0"""
     added_fields: _builtins.bytes
     """Encoded NewerFields that other code of the service has, which may run at this address or version too. Those that
     the app's own `types` lack count like `newer_fields`.
@@ -1060,8 +1063,8 @@ class Open(_message.Message):
 
     @_builtins.property
     def awaited_signals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The signals that an earlier attempt was waiting for after the last stored command. Code that goes on without asking
-        for them has changed.
+        """The signals that an earlier attempt was waiting for after the last stored command. Other code must ask for them
+        before it goes on.
         """
 
     def __init__(
@@ -1123,11 +1126,12 @@ class Open(_message.Message):
         load: _builtins.int = ...,
         has_load: _builtins.bool = ...,
         awaited_signals: _abc.Iterable[_builtins.str] | None = ...,
+        awaited_by: _builtins.int = ...,
         added_fields: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["state_fetching", b"state_fetching"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "added_fields", b"added_fields", "attempt", b"attempt", "awaited_signals", b"awaited_signals", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "follows_failure", b"follows_failure", "foreign_input", b"foreign_input", "handler", b"handler", "has_load", b"has_load", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_cleanup", b"is_cleanup", "is_max_attempts_set", b"is_max_attempts_set", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "load", b"load", "log", b"log", "lost_fields", b"lost_fields", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_state", b"absent_state", "added_fields", b"added_fields", "attempt", b"attempt", "awaited_by", b"awaited_by", "awaited_signals", b"awaited_signals", "awakeables", b"awakeables", "cluster_id", b"cluster_id", "continued", b"continued", "counted_failures", b"counted_failures", "crashes", b"crashes", "created_at_ms", b"created_at_ms", "culprits", b"culprits", "deadline_at_ms", b"deadline_at_ms", "expiring_state", b"expiring_state", "failed_steps", b"failed_steps", "features", b"features", "follows_failure", b"follows_failure", "foreign_input", b"foreign_input", "handler", b"handler", "has_load", b"has_load", "history_start_ms", b"history_start_ms", "holds_permits", b"holds_permits", "invited", b"invited", "invocation_id", b"invocation_id", "is_batch", b"is_batch", "is_cleanup", b"is_cleanup", "is_max_attempts_set", b"is_max_attempts_set", "is_unattended", b"is_unattended", "items", b"items", "journal_bytes_max", b"journal_bytes_max", "key", b"key", "load", b"load", "log", b"log", "lost_fields", b"lost_fields", "max_attempts", b"max_attempts", "name_seed", b"name_seed", "namespace", b"namespace", "newer_fields", b"newer_fields", "node_time_ms", b"node_time_ms", "on_max_attempts", b"on_max_attempts", "other_inputs", b"other_inputs", "predecessor", b"predecessor", "protocol_version", b"protocol_version", "request_response", b"request_response", "resets", b"resets", "rules", b"rules", "scratch", b"scratch", "service", b"service", "state_fetching", b"state_fetching", "step_increments", b"step_increments", "step_items", b"step_items", "step_progress", b"step_progress", "step_reports", b"step_reports", "stores_increments", b"stores_increments", "term", b"term", "traceparent", b"traceparent", "tracestate", b"tracestate", "untraced", b"untraced"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

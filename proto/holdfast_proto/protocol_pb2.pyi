@@ -275,9 +275,12 @@ class Future(_message.Message):
     COMBINATOR_TYPE_FIELD_NUMBER: _builtins.int
     EXPECTED_FIELD_NUMBER: _builtins.int
     SIGNALS_SEEN_FIELD_NUMBER: _builtins.int
+    CODE_DIGEST_FIELD_NUMBER: _builtins.int
     combinator_type: Global___CombinatorType.ValueType
     signals_seen: _builtins.int
     """With expected: how many of the journal's named signals the handler has received."""
+    code_digest: _builtins.int
+    """Holdfast extension, as in SuspensionMessage"""
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -300,10 +303,11 @@ class Future(_message.Message):
         combinator_type: Global___CombinatorType.ValueType = ...,
         expected: _abc.Iterable[Global___ExpectedValue] | None = ...,
         signals_seen: _builtins.int = ...,
+        code_digest: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "expected", b"expected", "nested_futures", b"nested_futures", "signals_seen", b"signals_seen", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code_digest", b"code_digest", "combinator_type", b"combinator_type", "expected", b"expected", "nested_futures", b"nested_futures", "signals_seen", b"signals_seen", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -362,9 +366,11 @@ class FutureLevel(_message.Message):
     COMBINATOR_TYPE_FIELD_NUMBER: _builtins.int
     VALIDATES_UPDATES_FIELD_NUMBER: _builtins.int
     EXPECTED_FIELD_NUMBER: _builtins.int
+    CODE_DIGEST_FIELD_NUMBER: _builtins.int
     combinator_type: Global___CombinatorType.ValueType
     validates_updates: _builtins.bool
     """as in SuspensionMessage"""
+    code_digest: _builtins.int
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -385,10 +391,11 @@ class FutureLevel(_message.Message):
         combinator_type: Global___CombinatorType.ValueType = ...,
         validates_updates: _builtins.bool = ...,
         expected: _abc.Iterable[Global___ExpectedValue] | None = ...,
+        code_digest: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["combinator_type", b"combinator_type", "expected", b"expected", "nested_futures", b"nested_futures", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code_digest", b"code_digest", "combinator_type", b"combinator_type", "expected", b"expected", "nested_futures", b"nested_futures", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -501,8 +508,11 @@ class SuspensionMessage(_message.Message):
     AWAITING_ON_FIELD_NUMBER: _builtins.int
     VALIDATES_UPDATES_FIELD_NUMBER: _builtins.int
     EXPECTED_FIELD_NUMBER: _builtins.int
+    CODE_DIGEST_FIELD_NUMBER: _builtins.int
     validates_updates: _builtins.bool
     """Holdfast extension, from Open.rules 6 on: the run does not wait for an update, but is resumed to validate one."""
+    code_digest: _builtins.int
+    """Holdfast extension, from Open.rules 6 on, with named signals: it identifies the handler's code; see Open.awaited_by."""
     @_builtins.property
     def waiting_completions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -524,10 +534,11 @@ class SuspensionMessage(_message.Message):
         awaiting_on: Global___Future | None = ...,
         validates_updates: _builtins.bool = ...,
         expected: _abc.Iterable[Global___ExpectedValue] | None = ...,
+        code_digest: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on", "expected", b"expected", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on", "awaiting_on", b"awaiting_on", "code_digest", b"code_digest", "expected", b"expected", "validates_updates", b"validates_updates", "waiting_completions", b"waiting_completions", "waiting_named_signals", b"waiting_named_signals", "waiting_signals", b"waiting_signals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__awaiting_on: _TypeAlias = _typing.Literal["awaiting_on"]  # noqa: Y015
     _WhichOneofArgType__awaiting_on: _TypeAlias = _typing.Literal["_awaiting_on", b"_awaiting_on"]  # noqa: Y015

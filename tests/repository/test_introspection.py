@@ -27,6 +27,8 @@ ALLOWED = {
     "holdfast._calls.lost_results": {"frames"},
     "holdfast._handler.checks.missing_await": {"frames"},
     "holdfast._handler.checks.repeated_draws": {"frames"},
+    # This hashes bytecode without interpreting it, and only spares unchanged code a check. No version shows that.
+    "holdfast._handler.journal.code_digest": {"bytecode"},
     # This leaves the variables that a step assigns to out of a comparison.
     "holdfast._handler.sameness.walk": {"bytecode"},
     # Nothing but its frame shows that code is in `finally` after a success. This only lets cleanup pass a cancellation,

@@ -73,7 +73,8 @@ class FailurePolicy:
             jitter=self._rng.random(),
         )
         if (awaited := attempt.report.awaited) is not None and awaited.waiting_named_signals:
-            command = replace(command, awaited_signals=tuple(awaited.waiting_named_signals))
+            signals = tuple(awaited.waiting_named_signals)
+            command = replace(command, awaited_signals=signals, awaited_by=awaited.code_digest)
         self._judge_version(
             attempt, failed, is_repeated=not progressed and invocation.retry_count > invocation.unreached
         )

@@ -274,7 +274,7 @@ def take_over(context: ApplyContext, update: InvocationUpdate) -> None:
 def start_attempt(context: ApplyContext, update: InvocationUpdate, **changes: Any) -> None:
     """Start the next attempt, or queue for permits if a limit does not allow it yet."""
     if update.row.waiting is not None:
-        suspension.note_awaited(context, update, update.row.waiting.named_signals)
+        suspension.note_awaited(context, update, update.row.waiting.named_signals, update.row.waiting.code_digest)
     row = update.row
     if row.extras is not None and (stand_in := row.extras.stand_in) is not None:
         update.save(context, Status.BACKING_OFF)
@@ -434,7 +434,7 @@ def suspend(context: ApplyContext, update: InvocationUpdate, waiting: Waiting) -
     elif update.row.pause_requested:
         update.save(context, Status.PAUSED, waiting=waiting)
     elif (left := suspension.remaining(context, update, waiting)) is None:
-        suspension.note_awaited(context, update, waiting.named_signals)
+        suspension.note_awaited(context, update, waiting.named_signals, waiting.code_digest)
         start_attempt(context, update)
     else:
         update.save(context, Status.SUSPENDED, waiting=left)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from holdfast_partition_processor.machine.context import ApplyContext
 from holdfast_partition_processor.machine.ending import left_calls, sharing
 from holdfast_partition_processor.machine.gathering import members
-from holdfast_partition_processor.machine.invocation import access, lifecycle, set_aside, workflow_updates
+from holdfast_partition_processor.machine.invocation import access, lifecycle, set_aside, suspension, workflow_updates
 from holdfast_partition_processor.machine.invocation.update import InvocationUpdate, load
 from holdfast_partition_processor.machine.journal import last_words
 from holdfast_partition_processor.machine.journal.notification import (
@@ -34,7 +34,7 @@ from holdfast_partition_processor.model.cluster.release import (
     SIGNAL_RECORDS_FORMAT,
 )
 from holdfast_partition_processor.model.failures import CANCELLED
-from holdfast_partition_processor.model.invocation import Status
+from holdfast_partition_processor.model.invocation import Status, Stop
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.journal.framing import SIGNAL_CANCEL, SIGNAL_FIRST_AWAKEABLE, MessageType
 
@@ -214,7 +214,9 @@ def request_cancel(context: ApplyContext, update: InvocationUpdate, signal: pb.N
 
     The first request just after its deadline is no second cancellation: whoever sends it may not know of the first."""
     row = update.row
-    if row.stop is not None and context.format >= KEPT_CANCELLATIONS_FORMAT:
+    if row.stop is None and suspension.has_skipped_wait(row):  # Its code would never reach the cancellation.
+        update.row = replace(row, stop=Stop(CANCELLED, update.commands, row.attempt, True))
+    elif row.stop is not None and context.format >= KEPT_CANCELLATIONS_FORMAT:
         update.row = replace(row, stop=replace(row.stop, was_cancel_requested=True))
     is_first = row.stop is not None and not row.was_cancel_requested and context.format >= LATE_CANCEL_FORMAT
     if is_first and was_just_cancelled(context, update) and row.status is not Status.PAUSED:

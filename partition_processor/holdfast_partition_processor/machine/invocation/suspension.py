@@ -34,9 +34,10 @@ from holdfast_partition_processor.machine.journal.notification import (
 from holdfast_partition_processor.model import tables as t
 from holdfast_partition_processor.model.cluster.release import AWAITED_SIGNALS_FORMAT
 from holdfast_partition_processor.model.frame_body import InvalidCommand, InvalidFrame, decode
-from holdfast_partition_processor.model.invocation import Combination, Expected, Waiting
+from holdfast_partition_processor.model.invocation import Combination, Expected, Invocation, Status, Waiting
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.mistyped_messages import EXPECTED_BYTES_MAX
+from holdfast_proto.features.workers import JOURNAL_MISMATCH
 from holdfast_proto.features.workflow_messages import UPDATE_SIGNAL
 from holdfast_proto.journal.framing import HEADER_BYTES, SIGNAL_CANCEL
 
@@ -88,8 +89,9 @@ def parse(body: bytes) -> Waiting:
         raise InvalidFrame("Suspension: it names nothing that it waits for")
     if all(node.combinator_type not in _COMBINATORS for _, node in nodes):
         root = nodes[0][1]
-        if root.validates_updates or root.expected:
-            return replace(waiting, validates_updates=root.validates_updates, expected=expected_in(root))
+        if root.validates_updates or root.expected or root.code_digest:
+            validates, expected = root.validates_updates, expected_in(root)
+            return replace(waiting, validates_updates=validates, expected=expected, code_digest=root.code_digest)
         return waiting
     tree = tuple(Combination(parent, node.combinator_type, tuple(_keys(node))) for parent, node in nodes)
     return Waiting(waiting.completions, waiting.signals, waiting.named_signals, tree)
@@ -147,10 +149,11 @@ def remaining_after(waiting: Waiting, keys: list[bytes], frames: list[bytes]) ->
     return waiting if set(keys).isdisjoint(awaited) else None
 
 
-def note_awaited(context: ApplyContext, update: InvocationUpdate, signals: tuple[str, ...]) -> None:
+def note_awaited(context: ApplyContext, update: InvocationUpdate, signals: tuple[str, ...], digest: int = 0) -> None:
     """Record the named signals that the handler has waited for after its last command. No journal entry shows them."""
     if (signals or update.row.extras is not None) and context.format >= AWAITED_SIGNALS_FORMAT:
-        update.row = update.row.with_extras(awaited_signals=signals, awaited_after=update.commands if signals else 0)
+        after = update.commands if signals else 0
+        update.row = update.row.with_extras(awaited_signals=signals, awaited_after=after, awaited_by=digest)
 
 
 def forget_awaited(context: ApplyContext, update: InvocationUpdate) -> None:
@@ -158,6 +161,14 @@ def forget_awaited(context: ApplyContext, update: InvocationUpdate) -> None:
     if context.format >= AWAITED_SIGNALS_FORMAT:
         update.row = replace(update.row, waiting=None)
         note_awaited(context, update, ())
+
+
+def has_skipped_wait(row: Invocation) -> bool:
+    """Return whether the invocation stands still because its code has lost a wait that `note_awaited` has recorded."""
+    last = row.last_failure
+    if last is None or row.status not in (Status.PAUSED, Status.BACKING_OFF) or not row.awaited_by:
+        return False
+    return last.failure.code == JOURNAL_MISMATCH and last.related_index == row.awaited_after == row.commands
 
 
 def is_cancelled_meanwhile(context: ApplyContext, update: InvocationUpdate) -> bool:

@@ -285,7 +285,7 @@ def apply_attempt_failed(context: ApplyContext, command: c.AttemptFailed) -> Non
     lifecycle.note_detached_steps(update, command.steps_may_run)
     last_words.note_failed_attempt(context, update, command)
     if command.awaited_signals:
-        suspension.note_awaited(context, update, command.awaited_signals)
+        suspension.note_awaited(context, update, command.awaited_signals, command.awaited_by)
     if command.refunds_start:
         update.row = reservations.refund(context, update.row)
     if command.suspension and isinstance(command.then, c.Retry):  # The steps' failures are recorded already.

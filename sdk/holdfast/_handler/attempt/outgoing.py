@@ -139,6 +139,15 @@ class Outgoing(msgspec.Struct, eq=False):
         if self._attempt is not None and self.codec_failure is None:
             self.sink.send(frames)
 
+    def send_awaited(self, report: list[bytes], *, has_names: bool) -> None:
+        """Report the awaited signals. The node places a wait for a named one after the last command that it has got."""
+        if self._deferred is not None:
+            self._deferred += report
+        elif has_names and self._held:
+            self.send_frames(report)
+        else:
+            self.send_notice(report)
+
     def hold_commands(self) -> None:
         """Hold the journal's new commands, none of which is urgent."""
         if not self._held:

@@ -102,6 +102,8 @@ FIT_RULES = 6
 """An input is read only as its declaration says, and without losing a field; see `attempt.fit`."""
 SEAL_RULES = 6
 """A keyed call under a codec has a seal, and fails if its result comes with another; see `_calls.repeated_keys`."""
+CODE_DIGEST_RULES = 6
+"""The nodes store which code waits for a signal, whatever the rules of the invocation; see `code_digest`."""
 CURRENT_RULES = 6
 
 

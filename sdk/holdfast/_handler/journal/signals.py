@@ -16,7 +16,7 @@ empty journal, so it must record which signals were consumed.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 
 import msgspec
@@ -320,7 +320,7 @@ class Signals:
             expected=_as_messages(self._expectations(awaited)),
         )
 
-    def take_report(self) -> list[bytes]:
+    def take_report(self, code_digest: Callable[[], int]) -> list[bytes]:
         """Return the frame that lists the awaited signals and their types, unless the node knows them."""
         awaited = self.awaited_ids()
         expected = self._expectations(awaited) if any(awaited) or self._open_promises else ()
@@ -328,7 +328,7 @@ class Signals:
         if report == self._reported:
             return []
         self._reported = report
-        return [_awaiting_frame(*report)]
+        return [_awaiting_frame(*report, code_digest() if awaited[1] else 0)]
 
     def record_taken(self, checkpoint: ep.Checkpoint) -> None:
         """Add to a checkpoint which signals and answers the handler has awaited or inspected since they arrived."""
@@ -366,9 +366,10 @@ def _as_messages(expectations: _Expectations) -> Iterator[pb.ExpectedValue]:
 
 
 @lru_cache(maxsize=64)
-def _awaiting_frame(ids: SignalIds, expected: _Expectations, signals_seen: int) -> bytes:
+def _awaiting_frame(ids: SignalIds, expected: _Expectations, signals_seen: int, code_digest: int) -> bytes:
     """Encode the frame that tells the node which signals a handler awaits, which the journal does not record."""
     future = pb.Future(
         waiting_signals=ids[0], waiting_named_signals=ids[1], expected=_as_messages(expected), signals_seen=signals_seen
     )
+    future.code_digest = code_digest
     return encode_frame(MessageType.AWAITING_ON, pb.AwaitingOnMessage(awaiting_on=future).SerializeToString())

@@ -1,8 +1,10 @@
 """Code that takes over without a check does not go on past a wait for a signal that it has lost."""
 
+import asyncio
+
 import pytest
 
-from holdfast import Workflow, WorkflowContext
+from holdfast import Cancelled, TerminalError, Workflow, WorkflowContext
 from holdfast.testing import Engine
 
 
@@ -123,3 +125,100 @@ async def test_a_wait_before_a_checkpoint_is_not_required_after_it():
         await engine.advance(3_600)
         await engine.signal(sent.id, "approval", True)
         assert await sent.result() == 0
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+async def test_a_cancellation_ends_the_stopped_run(is_back):
+    async with Engine(release(paid := [], approval), replay="never") as engine:
+        sent = await engine.send_by_name("claims", "claim", key="a")
+        await engine.advance(3_600)
+        await engine.deploy(release(paid, nothing), take_over=True)
+        await engine.resume(sent.id)
+        await engine.advance("1d")
+        assert (await sent.status()).status == "paused"
+        if is_back:
+            await engine.deploy(release(paid, approval), take_over=True)
+        await engine.cancel(sent.id)
+        await engine.advance(3_600)
+        assert (await sent.status()).completed
+        with pytest.raises(TerminalError) as raised:
+            await sent.result()
+    assert (paid, raised.value.code, "does not wait" in str(raised.value)) == ([], Cancelled().code, not is_back)
+
+
+async def test_unchanged_code_is_not_checked():
+    async def if_required(ctx):
+        return not required or await approval(ctx)
+
+    required = True
+    async with Engine(release(paid := [], if_required), replay="never") as engine:
+        sent = await engine.send_by_name("claims", "claim", key="a")
+        await engine.advance(3_600)
+        required = False
+        await engine.deploy(release(paid, if_required), take_over=True)
+        await engine.resume(sent.id)
+        assert await sent.result() is None
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_a_crash_in_a_step_beside_a_wait_loses_no_wait(is_released):
+    def beside(other):
+        async def approve(ctx):
+            return all(await asyncio.gather(approval(ctx), ctx.run(work))) and await other(ctx)
+
+        return approve
+
+    async def work() -> bool:
+        began.set()
+        return await crashed.wait()
+
+    async def changed(ctx):
+        return "yes"
+
+    began, crashed = asyncio.Event(), asyncio.Event()
+    async with Engine(release(paid := [], beside(nothing)), replay="never") as engine:
+        sent = await engine.send_by_name("claims", "claim", key="a")
+        await began.wait()
+        await engine.crash()
+        crashed.set()
+        if is_released:
+            await engine.deploy(release(paid, beside(changed)), take_over=True)
+        await engine.signal(sent.id, "approval", True)
+        await sent.result()
+    assert paid == ["a"]
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_a_validator_may_refuse_a_waiting_update_on_its_second_run(is_released):
+    def desk(other):
+        desks = Workflow("desks")
+
+        @desks.main
+        async def run(ctx: WorkflowContext) -> bool:
+            await ctx.handle_updates([], timeout="1d")
+            return bool(await other(ctx))
+
+        @desks.update
+        async def pay(ctx: WorkflowContext, variables: list) -> None:
+            await approval(ctx)
+
+        @pay.validator
+        def check(variables: list) -> None:
+            if not is_open:
+                raise ValueError("the desk is closed")
+
+        return [desks]
+
+    async def changed(ctx):
+        return "yes"
+
+    is_open = True
+    async with Engine(desk(nothing)) as engine:
+        sent = await engine.send_by_name("desks", "run", key="a")
+        await engine.send_by_name("desks", "pay", key="a")
+        await engine.advance("5m")
+        is_open = False
+        if is_released:
+            await engine.deploy(desk(changed), take_over=True)
+        await engine.signal(sent.id, "approval", True)
+        assert await sent.result() is True

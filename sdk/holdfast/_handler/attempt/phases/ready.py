@@ -14,6 +14,7 @@ from holdfast._handler.attempt.phases.running import Running
 from holdfast._handler.attempt.state import AttemptState
 from holdfast._handler.attempt.state_fetching import StateFetcher
 from holdfast._handler.diagnostics import sentry_scope
+from holdfast._handler.journal.code_digest import has_changed
 from holdfast._handler.journal.earlier_values import read_under
 from holdfast._handler.journal.rules import LOSSLESS_RULES, VARIABLE_RULES
 from holdfast._handler.runners.async_runner import AsyncRunner
@@ -70,7 +71,7 @@ class Ready(Loaded):
             ]
             journal.allow_lacked_fields(invocation.newer_fields)
             invocation.retired_fields = frozenset((each.type, each.name) for each in lost if each.is_retired)
-        if opening.attempt != 1 and opening.awaited_signals:
+        if opening.attempt != 1 and opening.awaited_signals and has_changed(definition, opening.awaited_by):
             journal.require_waits(opening.awaited_signals)
         if opening.awakeables:
             journal.number_awakeables_from(opening.awakeables)

@@ -215,7 +215,7 @@ class Running(Loaded):
         elif journal.out:
             frames = journal.take_outgoing()
             if journal.signals is not None and attempt.suspension is None and not runner.should_suspend:
-                frames += journal.signals.take_report()  # The node reads one piece faster than two.
+                frames += journal.signals.take_report(attempt.code_digest)  # One piece is read faster than two.
             out.send_frames(frames)
         if left is not None:
             left.fail_idle()
@@ -226,8 +226,8 @@ class Running(Loaded):
             attempt.steps.adoption.resume()
         if attempt.suspension is not None or runner.should_suspend or retries is not None:
             attempt.phase.end_if_idle()
-        if journal.signals is not None and (report := journal.signals.take_report()):
-            out.send_notice(report)
+        if journal.signals is not None and (report := journal.signals.take_report(attempt.code_digest)):
+            out.send_awaited(report, has_names=bool(journal.signals.awaited_ids()[1]))
         if 0 < len(journal.completions.timers) <= FEW_TIMERS_MAX and (
             report := journal.completions.report_idle_timers()
         ):

@@ -68,4 +68,6 @@ def suspend(attempt: Attempt) -> None:
     message = attempt.journal.suspension()
     if attempt.steps is not None and (retries := attempt.steps.retries) is not None and retries.waiting:
         message.waiting_completions[:] = sorted({*message.waiting_completions, *retries.wanted})
+    if message.waiting_named_signals:
+        message.code_digest = attempt.code_digest()
     attempt.end(encode_frame(MessageType.SUSPENSION, message.SerializeToString()))

@@ -38,7 +38,6 @@ USES = {
     "in a base's property": HELPER % "class Base:\n kind = property(lambda self: Wallet)\nclass helper(Base): ...",
     "in a partial": HELPER % "helper = functools.partial(print, kind=Wallet)",
     "as a default": HELPER % "def helper(ctx, kind=Wallet): ...",
-    "as a step's result": HELPER % "def helper() -> list[Wallet]: ...",
 }
 
 
@@ -88,6 +87,25 @@ def test_the_class_is_found(release, use):
 def test_a_large_table_does_not_hide_a_class_that_the_code_names(release):
     table = "helper = [[[0] for _ in range(500)] for _ in range(500)]"
     check_renaming_waits(release, DATACLASS, HELPER % table + ", Wallet")
+
+
+META = "class Meta(type):\n %s = ran\nclass Config(metaclass=Meta): ...\nhelper = %s"
+LAZY_MODULE = "class Lazy(type(sys)):\n __getattribute__ = ran\nsys.modules['store.lazy'].__class__ = Lazy\n"
+TRAPS = {
+    "a proxy": "class Proxy:\n __slots__ = ()\n __dict__ = property(ran)\n __getattr__ = ran\nhelper = Proxy()",
+    "a class with a metaclass": META % ("__getattr__", "Config"),
+    "such a class in a table": META % ("__getattribute__", "{'config': Config}"),
+    "an object of such a class": META % ("__getattribute__ = __eq__", "Config()"),
+    "an annotation": "def helper() -> 'ran()': ...",
+    "a lazy module": LAZY_MODULE + "def helper():\n import store.lazy",
+}
+
+
+@pytest.mark.parametrize("trap", TRAPS)
+def test_the_search_runs_none_of_the_apps_code(release, trap):
+    source = "RAN = []\ndef ran(*_): RAN.append(1)\n" + TRAPS[trap]
+    release(store_lazy="", store_models=DATACLASS.format("credit"), store_app=HELPER % source)
+    assert sys.modules["store.app"].RAN == []
 
 
 ALIASES = ["alias='the_{0}'", "validation_alias='old'", "validation_alias=AliasChoices('old', '{0}')"]

@@ -61,8 +61,8 @@ def transaction_step(
     * an unsaved row of Django or SQLAlchemy only by its foreign keys, and its columns with ``unique=True``;
     * another object by its attribute ``id`` or ``pk``, or one like the ``account_id`` of an ``Account``.
 
-    The other attributes of such objects, except times, count once two calls of the step have differed in nothing else.
-    Until then they may change, like the token of an API client or a salted hash.
+    All other objects, such as API clients, count as equal, unless their attributes show that a committed one has moved
+    to another position. The other columns of unsaved rows, except times, count once two calls differ in nothing else.
 
     **In a shared session**, the caller's objects stay in the session, but the function's queries read the database, not
     the rows that the caller has cached. ``connect`` may be called twice for one step. A thread's ``scoped_session`` is

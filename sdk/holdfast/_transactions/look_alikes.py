@@ -1,11 +1,12 @@
 """Notices a loop whose calls differ only inside objects that have no key, such as unsaved rows.
 
 The attributes of such an object, its *content*, don't count in a call's record: a repetition may compute them anew,
-like a client's token or a salted hash. But once two calls of one execution look alike and differ in the content of a
-parameter, that parameter is *telling*: nothing else distinguishes the loop's items. A stored result then belongs to a
-call only if that content is the same too.
+like a client's token or a salted hash. So other content is a mix-up only with further evidence:
 
-A single call proves nothing, since another item can't be told from the same item with a new salt.
+* The content to which a stored result belongs turns up in another call that looks alike, and would be written twice.
+* The parameter is a row, and *telling*: two calls of one execution have differed in nothing but its content.
+
+Any other object may be a client, whose new token can't be told from another item.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ _READERS: dict[type, Callable[[Any], Iterable[object]]] = {
     list: vars(list)["__iter__"],
     tuple: vars(tuple)["__iter__"],
 }
+_Item = tuple[tuple[str, ...], str, str]
+"""A call's `Record.values`, with one parameter and its content."""
 
 
 class LookAlikes:
@@ -39,14 +42,17 @@ class LookAlikes:
 
     def __init__(self) -> None:
         self.telling: set[str] = set()
-        self._changed: set[str] = set()  # The parameters whose content differed when a call got a stored result.
+        self._rows: set[str] = set()  # The parameters that have been given a row.
+        self._displaced: set[_Item] = set()  # Their stored results went to calls with other contents.
+        self._unmatched: set[_Item] = set()  # They were passed, and have not got a stored result of their own.
+        self._changed: set[str] = set()  # The parameters of the displaced items.
         self._first: dict[tuple[str, ...], dict[str, str]] = {}  # By `Record.values`, the first call's contents.
         self._previous: dict[str, tuple[object, str]] = {}  # By parameter, the latest object and its content.
 
     @property
     def are_mixed_up(self) -> bool:
         """Whether a call may have got the stored result of another item."""
-        return not self.telling.isdisjoint(self._changed)
+        return bool(self.telling & self._changed & self._rows or self._displaced & self._unmatched)
 
     def with_contents(self, call: Call, data: Mapping[str, Any]) -> Call:
         """An object that is passed again and again is no item of the loop, however it changes meanwhile."""
@@ -56,16 +62,25 @@ class LookAlikes:
                 previous = self._previous.get(name)
                 contents[name] = previous[1] if previous and previous[0] is value else _content_of(value)
                 self._previous[name] = value, contents[name]
+                if row_content(value) is not None:
+                    self._rows.add(name)
         return call._replace(record=replace(call.record, contents=contents)) if contents else call
 
     def compared(self, call: Call) -> Call:
         """Compare a call with the execution's earlier ones, and return it with what that has shown."""
         record = call.record
+        self._unmatched |= _items_of(record)
         self.telling |= record.other_contents(self._first.setdefault(record.values, record.contents))
         return call._replace(record=replace(record, telling=sorted(self.telling)))
 
     def note_stored(self, record: Record, stored: Record) -> None:
         self._changed |= record.other_contents(stored.contents)
+        self._displaced |= _items_of(stored) - _items_of(record)
+        self._unmatched -= _items_of(stored) & _items_of(record)
+
+
+def _items_of(record: Record) -> set[_Item]:
+    return {(record.values, name, content) for name, content in record.contents.items()}
 
 
 def _content_of(argument: object) -> str:

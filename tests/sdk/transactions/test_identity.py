@@ -408,7 +408,12 @@ class Shelf(Bank):
 
 @pytest.mark.parametrize(
     ("form", "first", "later"),
-    [*((each, [1], [2, 1]) for each in LOOK_ALIKES), ("object", [1], [2, 3]), ("object", [1, 2], [3])],
+    [
+        *((each, [1], [2, 1]) for each in LOOK_ALIKES),
+        ("object", [1, 2], [2, 3]),
+        ("row", [1], [2, 3]),
+        ("row", [1, 2], [3]),
+    ],
 )
 async def test_a_loop_over_items_that_look_alike_pauses_and_its_advice_writes_each_once(shop, form, first, later):
     bank = Shelf(shop, first, later, argument=LOOK_ALIKES[form])
@@ -444,8 +449,8 @@ async def test_items_that_look_alike_need_no_identity_in_a_stable_order(shop, fo
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
-async def test_a_new_salt_pauses_only_a_loop_whose_advice_then_finishes_it(shop, is_loop):
-    bank = Bank(shop, [1], [1, 2][: 1 + is_loop], argument=lambda number: Line(number, salt=uuid4().hex))
+async def test_a_new_salt_pauses_only_a_loop_over_rows_whose_advice_then_finishes_it(shop, is_loop):
+    bank = Bank(shop, [1], [1, 2][: 1 + is_loop], argument=lambda _: Account(password_hash=uuid4().hex))
     async with bank.running():
         if is_loop:
             await bank.expect([1], pause="objects that have no key")
@@ -457,5 +462,29 @@ async def test_a_new_salt_pauses_only_a_loop_whose_advice_then_finishes_it(shop,
 async def test_a_client_that_is_new_in_each_call_does_not_count(shop):
     bank = Bank(shop, [1, 2], [1, 2, 3], argument=int)
     bank.note = lambda: Line("client", token=uuid4(), database=shop, module=sys, kind=Line, lock=threading.Lock())
+    async with bank.running():
+        await bank.expect([1, 2, 3])
+
+
+@pytest.mark.parametrize("tokens", ["abcde", "aaabb"])
+async def test_an_item_may_occur_twice_beside_a_client_with_a_new_token(shop, tokens):
+    bank, tokens = Bank(shop, [1, 1], [1, 1, 2], argument=int), iter(tokens)
+    bank.note = lambda: Line("client", token=next(tokens))
+    async with bank.running():
+        await bank.expect([1, 1, 2])
+
+
+@pytest.mark.parametrize(
+    "varying",
+    [
+        lambda _: uuid4(),
+        lambda attempts_left: attempts_left / 7,
+        lambda attempts_left: Line("client", token=attempts_left),
+        lambda attempts_left: dict.fromkeys("ab" if attempts_left > 1 else "ba"),
+    ],
+    ids=["trace id", "time", "shared client", "order of a dict"],
+)
+async def test_the_same_objects_may_have_other_attributes_in_a_retry(shop, varying):
+    bank = Bank(shop, [1, 2], [1, 2, 3], argument=lambda number: Line(number, extra=varying(len(bank.orders))))
     async with bank.running():
         await bank.expect([1, 2, 3])

@@ -280,17 +280,19 @@ def write_scalar(serde: Any, value: Any) -> bytes | None:
 class _OwnClassSerde(JsonSerde[Any]):
     """Serialises a value whose type only its reader names, such as state."""
 
-    def __init__(self, is_message: bool = False) -> None:
+    def __init__(self, *, is_state: bool = False, notes_unset: bool = False) -> None:
         super().__init__(Any)
-        self._is_message = is_message
+        self._is_state, self._notes_unset = is_state, notes_unset
         self._encode = _TYPED_ENCODER.in_order
 
     def _noted(self, value: Any, data: bytes) -> bytes:
         if MODE.get().refuses_losses:
             check_own_fields(value, serde_if_any, write_part)
-        data = with_unset_noted(noted(value, _marked(value, data)), value)
-        if not self._is_message:
+        data = noted(value, _marked(value, data))
+        if self._is_state:
             return with_layout(data, value)
+        if self._notes_unset:
+            data = with_unset_noted(data, value)
         return remarked(data, Remarks(has_subclass=True)) if holds_subclass(value) else data
 
 
@@ -378,8 +380,13 @@ def serde_of(value: object) -> Serde[Any]:
 
 
 def serde_of_message(value: object) -> Serde[Any]:
-    """Like `serde_of`, for any value but state. Its reader refuses to lose the fields of a subclass."""
+    """Like `serde_of`, for what is sent to a handler. Its reader refuses to lose the fields of a subclass."""
     return _BYTES if isinstance(value, BINARY) else _MESSAGE
+
+
+def serde_of_report(value: object) -> Serde[Any]:
+    """Like `serde_of_message`, for a stream's item or a step's progress. All fields of its models count as set."""
+    return _BYTES if isinstance(value, BINARY) else _REPORT
 
 
 def type_name(serde: Serde[Any]) -> str:
@@ -633,7 +640,7 @@ def _schema_of(type_hint: Any) -> dict[str, Any]:
 _ENCODER, _TYPED_ENCODER = Encoder(_to_json), Encoder(_to_typed_json)
 _encode_scalar = msgspec.json.Encoder().encode
 ANY: JsonSerde[Any] = JsonSerde(Any)
-_OWN_CLASS, _MESSAGE = _OwnClassSerde(), _OwnClassSerde(is_message=True)
+_OWN_CLASS, _MESSAGE, _REPORT = _OwnClassSerde(is_state=True), _OwnClassSerde(notes_unset=True), _OwnClassSerde()
 _BYTES = BytesSerde()
 _NONE = NoneSerde()
 

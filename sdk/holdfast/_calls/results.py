@@ -28,7 +28,6 @@ from holdfast._values.placeholder import Placeholder
 from holdfast._values.record_unions import record_unions
 from holdfast._values.strict_readers import forbids_members, without_lacked_defaults
 from holdfast._values.type_names import title_of
-from holdfast._values.unset_fields import with_unset_noted
 from holdfast.errors import InvalidValue
 from holdfast.serde import Serde
 from holdfast_proto.values.declarations import Declaration, lacked_fields, parse_declaration
@@ -65,8 +64,6 @@ def declared_result(serde: Serde[Any], value: Any, content: bytes) -> bytes:
     if not (content.startswith(_STARTS) and hasattr(serde, "reads_models") and MODE.get().uses_notes):
         return content  # Only a JSON serde reads notes.
     declaration, trailer, has_layouts = _own(serde)
-    if getattr(serde, "reads_models", False):
-        content = with_unset_noted(content, value)
     if has_layouts:
         content = with_layout(content, value, serde)
     if not declaration:

@@ -5,7 +5,8 @@ A partial update relies on that: otherwise it overwrites data with defaults. Suc
     {"email": "ada@example.com", "is_active": true, "$defaulted": ["is_active"]}
 
 Leaving them out instead would give a replay another value after a release has changed a default. Only arguments and the
-results of steps get the member. Any other value may have a reader that takes its JSON as it is, so it gets a remark.
+results of steps get the member. A message to a handler may have a reader that takes its JSON as it is, so it gets a
+remark. Results and state get neither: they are whole values, not updates.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from holdfast._values.changes import SCALARS, cached_by_class, field_names
+from holdfast._values.layouts import model_fields
 from holdfast._values.mode import MODE
 from holdfast._values.notes import Remarks, Unset, remarked
 from holdfast._values.parts import parts_of
@@ -49,12 +51,12 @@ def with_unset_noted(data: bytes, value: Any) -> bytes:
         plain = _decode(data)
     except msgspec.DecodeError:  # A model may write the constant NaN, which only pydantic reads.
         return data
-    unset = _unset_in(amended(value, plain, _name_unset_unless_loaded))
+    unset = _unset_in(amended(value, plain, _name_defaults))
     return data if unset is None else remarked(data, Remarks(unset=unset))
 
 
 def serialize_noting_unset(serde: Any, value: Any) -> bytes:
-    """Like ``serde.serialize``, for a value that is neither an argument nor the result of a step."""
+    """Like ``serde.serialize``, for a message to a handler."""
     data: bytes = serde.serialize(value)
     return with_unset_noted(data, value) if getattr(serde, "reads_models", False) else data
 
@@ -165,10 +167,22 @@ def _name_unset(value: Any, plain: Any) -> Any:
     return {**plain, DEFAULTED: names} if plain.__class__ is dict and (names := _unset(value)) else plain
 
 
-def _name_unset_unless_loaded(value: Any, plain: Any) -> Any:
+def _name_defaults(value: Any, plain: Any) -> Any:
     """SQLModel counts no field of a row from its database as set, although none of them is a default."""
-    is_loaded = getattr(getattr(value, "_sa_instance_state", None), "has_identity", False)
-    return plain if is_loaded else _name_unset(value, plain)
+    if plain.__class__ is not dict or getattr(getattr(value, "_sa_instance_state", None), "has_identity", False):
+        return plain
+    names = [name for name in _unset(value) if _has_default(value, name)]
+    return {**plain, DEFAULTED: names} if names else plain
+
+
+def _has_default(model: Any, name: str) -> bool:
+    """A field that was changed in place is not among the set ones, and neither is a generated one."""
+    field, value = model_fields(model.__class__)[name], getattr(model, name, None)
+    if field.default_factory is None:
+        return value.__class__ is field.default.__class__ and (value == field.default) is True
+    if field.default_factory is value.__class__ and hasattr(value, "__pydantic_fields_set__"):
+        return all(_has_default(value, each) for each in model_fields(value.__class__))
+    return value.__class__ in (list, dict, set) and not value
 
 
 def _mark_unset(value: Any, plain: Any) -> Any:

@@ -8,7 +8,7 @@ import pytest
 
 from holdfast import Context, Service
 from holdfast._values.unset_fields import serialize_noting_unset, serialize_with_unset
-from holdfast.serde import serde_for
+from holdfast.serde import serde_for, serde_of_report
 from holdfast.testing import Engine
 from tests.sdk.values.places import PLACES, arrivals
 
@@ -35,6 +35,7 @@ class Batch(pydantic.BaseModel):
 
 
 PATCH = Patch(name=None, address=Address(postal_code="1010"))
+WHOLE = ("result", "result of a call", "result of an update", "state", "list", "progress")
 GIVEN = {"name": None, "address": {"postal_code": "1010"}}
 
 
@@ -48,10 +49,42 @@ GIVEN = {"name": None, "address": {"postal_code": "1010"}}
         (Batch, Batch(patches=[PATCH]), lambda read: read.patches[0]),
     ],
 )
-async def test_unset_fields_stay_unset_in_every_place(declared, value, find):
+async def test_unset_fields_stay_unset_in_what_is_sent_to_a_handler(declared, value, find):
     seen = await arrivals(declared, value)
     dumps = {place: find(read).model_dump(exclude_unset=True) for place, read in seen.items()}
-    assert (len(dumps), dumps) == (PLACES, dict.fromkeys(seen, GIVEN))
+    whole = dict.fromkeys(WHOLE, PATCH.model_dump())
+    assert (len(dumps), dumps) == (PLACES, dict.fromkeys(seen, GIVEN) | whole)
+
+
+class Preferences(pydantic.BaseModel):
+    tags: list[str] = []
+    options: dict[str, int] = pydantic.Field(default_factory=dict)
+    home: Address = Address()
+    office: Address = pydantic.Field(default_factory=Address)
+    token: str = pydantic.Field(default_factory=lambda: "generated")
+
+
+@pytest.mark.parametrize(
+    ("change", "changed"),
+    [
+        (lambda value: None, {}),
+        (lambda value: value.tags.append("vip"), {"tags": ["vip"]}),
+        (lambda value: value.options.update(size=1), {"options": {"size": 1}}),
+        (lambda value: setattr(value.home, "street", "Ring"), {"home": {"street": "Ring"}}),
+        (lambda value: setattr(value.office, "street", "Ring"), {"office": {"street": "Ring"}}),
+    ],
+)
+async def test_a_field_that_was_generated_or_changed_in_place_counts_as_set(change, changed):
+    change(value := Preferences())
+    seen = await arrivals(Preferences, value)
+    for place in ("signal", "awakeable", "promise", "event"):
+        assert seen[place].model_dump(exclude_unset=True) == {"token": "generated", **changed}
+    for place in WHOLE:
+        assert seen[place].model_dump(exclude_unset=True) == value.model_dump()
+
+
+def test_an_item_of_a_stream_gets_no_remark():
+    assert serde_of_report(PATCH).serialize(PATCH) == serde_for(Patch).serialize(PATCH)
 
 
 async def test_unset_fields_stay_unset_in_a_call_by_name_and_other_readers_get_plain_json():

@@ -290,7 +290,7 @@ WAITING_CHANGES = (
     "A codec also encodes the messages of errors.",
     "An exception fails a task's job, unless retries were asked for.",
     "Integer keys and time zones survive, and a write that would lose a subclass's fields pauses the run.",
-    "A model keeps its unset fields everywhere, and a caller does not misread a result's text as bytes.",
+    "A model keeps its unset fields in a message, and a caller does not misread a result's text as bytes.",
     "More than 1,000 failed steps of one invocation keep their counts and delays.",
     "A step that is retried beside more than 15 other emitting steps retracts all its items.",
     "A failure handler and the items of a failed batch get more than 32 entries of an error's metadata.",

@@ -24,7 +24,7 @@ from holdfast._handler.journal.size import too_large, worded_for
 from holdfast._values.mode import Mode, in_mode
 from holdfast._values.reading import with_loss
 from holdfast.errors import TerminalError
-from holdfast.serde import Serde, loss_in_own_fields, serde_of_message
+from holdfast.serde import Serde, loss_in_own_fields, serde_of_report
 from holdfast_proto import endpoint_pb2 as ep
 from holdfast_proto.journal.framing import SIZE_ADVICE, MessageType, encode_frame
 
@@ -188,7 +188,7 @@ def serialize_item(
     item: Any, serde: Serde[Any] | None, payloads: AttemptPayloads | None, rules: int = CURRENT_RULES
 ) -> bytes:
     """Serialize an item. Raises TerminalError if that fails or the item is too large."""
-    chosen = serde if serde is not None else serde_of_message(item)
+    chosen = serde if serde is not None else serde_of_report(item)
     with in_mode(Mode.unchecked):  # Readers of a stream mostly take its JSON as it is.
         content = wire.write_value(chosen, item, "an emitted item")
     if serde is None and (loss := loss_in_own_fields(item)):

@@ -24,6 +24,7 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.mistakes import write_value
 from holdfast._handler.journal.rules import SET_ASIDE_RULES
 from holdfast._handler.runners.runner import Runner
+from holdfast._values.unset_fields import with_unset_noted
 from holdfast.context import (
     Future,
     Promise,
@@ -79,6 +80,8 @@ class DurablePromise(Promise[Any], Operations):
     def resolve(self, value: Any) -> Future[None]:
         number = self._next_completion_id()
         content = write_value(self._journal, self._serde, value, self._what)
+        if getattr(self._serde, "reads_models", False):
+            content = with_unset_noted(content, value)
         command = pb.CompletePromiseCommandMessage(
             key=self._name, completion_value=declared(content, value, self._serde), result_completion_id=number
         )

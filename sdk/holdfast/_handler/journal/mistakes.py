@@ -16,7 +16,6 @@ from holdfast._handler.journal.journal import Journal
 from holdfast._handler.journal.rules import MISTAKE_RULES
 from holdfast._values.changes import LossyValue
 from holdfast._values.mode import Mode, in_mode
-from holdfast._values.unset_fields import serialize_noting_unset
 from holdfast.errors import AttemptStopped, UsageError
 from holdfast.serde import Serde
 
@@ -48,9 +47,9 @@ def write_value(journal: Journal, serde: Serde[Any], value: Any, what: str) -> b
     """Serialise what a handler writes. Raises TerminalError, and MistakeFound if a part would be lost."""
     try:
         try:
-            return serialize_noting_unset(serde, value)
+            return serde.serialize(value)
         except LossyValue as loss:
-            return stop_for_loss(journal, what, loss, lambda: serialize_noting_unset(serde, value))
+            return stop_for_loss(journal, what, loss, lambda: serde.serialize(value))
     except (ValueError, TypeError) as error:
         raise wire.unserialisable(what, error) from error
 

@@ -24,7 +24,7 @@ from holdfast._values.changes import LossyValue
 from holdfast._values.notes import for_reader
 from holdfast._values.type_form import TypeForm
 from holdfast.errors import InvalidValue, TerminalError
-from holdfast.serde import Serde, as_serde, serde_of_message
+from holdfast.serde import Serde, as_serde, serde_of_report
 from holdfast_proto.journal.framing import SIZE_ADVICE, STEP_INCREMENTS_MAX
 from holdfast_proto.system.asyncio_internals import count_callbacks, running_loop
 
@@ -75,7 +75,7 @@ def record_progress(value: Any, /, *, serde: Serde[Any] | None = None) -> Awaita
     to discard the stream items that it has emitted, even if it continues from its progress.
     """
     invocation, step = running_step("record_progress")
-    chosen = serde if serde is not None else serde_of_message(value)
+    chosen = serde if serde is not None else serde_of_report(value)
     content = wire.write_value(chosen, value, "the progress of a step")
     if len(content) > PROGRESS_BYTES_MAX:
         raise _too_large(len(content), PROGRESS_BYTES_MAX)

@@ -1,10 +1,12 @@
 """A renamed field of state waits however the handler comes by its class, and under whichever name it is stored."""
 
+import json
 import sys
 from dataclasses import field, make_dataclass
 from types import ModuleType
 
 import pytest
+from pydantic import AliasChoices, BaseModel, Field
 
 from holdfast._handler.attempt.newer_fields import DroppedField, check_fields, wait_for_fields
 from holdfast._handler.journal.journal import Journal
@@ -18,6 +20,7 @@ from holdfast_partition_processor.catalog.newer_fields import (
 )
 from holdfast_partition_processor.model.command import Deployment
 from holdfast_proto import endpoint_pb2 as ep
+from holdfast_proto.values import schemas
 
 IMPORTS = """
 import dataclasses, functools, pydantic, sys
@@ -163,3 +166,15 @@ def test_dormant_state_waits_long_after_its_class_and_its_field_were_renamed(bet
 @pytest.mark.parametrize("new", [counting("Purse", "credit"), counting("Purse", "credit", "visits", "bonus")])
 def test_a_class_that_has_no_successor_with_a_renamed_field_is_forgotten(new):
     assert not after_releases(counting("Wallet", "credit", "visits"), new, new)
+
+
+def test_the_sets_and_aliases_of_a_class_are_declared_if_only_a_signature_names_it():
+    class Order(BaseModel):
+        tags: set[str] = Field(validation_alias=AliasChoices("tags", "labels"))
+
+    async def place(ctx, order): ...
+
+    place.__annotations__["order"] = Order
+    declared = json.loads(named_types([place]))
+    assert "Order.tags" in declared[schemas.RETYPED]
+    assert "Order.labels" in declared[schemas.ALIASES]

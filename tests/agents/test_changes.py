@@ -32,6 +32,7 @@ from holdfast.agents._recording.values import decode, encode
 from holdfast.agents._shared_data import activity as _activity
 from holdfast.agents._shared_data import changes as _changes
 from holdfast.agents._shared_data import data as _data
+from holdfast.agents._shared_data import history as _history
 from holdfast.agents._shared_data import shared as _shared
 from holdfast.agents._shared_data import working_copy as _working_copy
 from holdfast.agents._shared_data.shared import Shared
@@ -216,11 +217,11 @@ async def test_parallel_steps_record_only_the_keys_that_each_has_moved():
     shared, journal = Shared(OrderedDict.fromkeys("abcd"), ()), []
     await asyncio.gather(*(step(shared, each, journal) for each in (partial(touch, "a"), partial(touch, "b"), drop)))
     assert list(shared.value) == list(replayed(OrderedDict.fromkeys("abcd"), journal)) == ["c", "d", "b"]
-    assert sorted(decode(record)[1][2] for record in journal if b"move" in record) == [["a"], ["b"]]
+    assert sorted(decode(record)[1][2] for record in journal if b"move" in record) == [["b"]]
 
 
 async def test_a_run_under_earlier_rules_records_no_order(monkeypatch):
-    monkeypatch.setattr(_working_copy, "began_on_earlier_sdk", lambda _: True)
+    monkeypatch.setattr(_history, "began_on_earlier_sdk", lambda _: True)
     await step(Shared(OrderedDict(a=1, b=2), ()), lambda recent: recent.move_to_end("a"), journal := [])
     assert journal == [b"[]"]
 
@@ -737,7 +738,7 @@ async def test_an_object_that_lends_or_connects_or_has_a_finalizer_is_not_copied
 
 
 async def test_a_run_of_an_earlier_release_keeps_secrets_and_what_can_be_closed_in_the_process(monkeypatch):
-    for module in (_data, _working_copy):
+    for module in (_data, _history):
         monkeypatch.setattr(module, "began_on_earlier_sdk", lambda _: True)
     shared, own, journal = Shared(Account(), ()), closable("close", notes=[]), []
     await step(shared, lambda deps: setattr(deps, "token", SecretStr("a")), journal)

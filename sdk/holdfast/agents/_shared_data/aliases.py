@@ -36,43 +36,60 @@ class Alias:
 register(Alias, "alias", lambda alias: alias.target, Alias)
 
 
-def occurrences(values: Iterable[Any], opaque: tuple[type, ...], is_held: Callable[[int], bool]) -> Counter[int]:
-    """Count the parts in some values by id, without looking into those that the object already holds."""
+def occurrences(
+    values: Iterable[Any], opaque: tuple[type, ...], is_held: Callable[[int], bool], contents: Mapping[int, Any]
+) -> Counter[int]:
+    """Count the parts in some values by id, without looking into those that the object already holds.
+
+    ``contents`` has, by id, what some parts are recorded with instead of their present content."""
     counts: Counter[int] = Counter()
     waiting = parts_among(values, opaque)
     while waiting:
         counts[key := id(part := waiting.pop())] += 1
         if counts[key] == 1 and not is_held(key):
-            waiting += parts_among(values_in(content_of(part)), opaque)
+            waiting += parts_among(values_in(contents[key] if key in contents else content_of(part)), opaque)
     return counts
 
 
 class AliasWriter:
     """Replaces parts by aliases in the values of one record."""
 
-    def __init__(self, counts: Counter[int], paths: Mapping[int, list[Any]], opaque: tuple[type, ...]) -> None:
+    def __init__(
+        self,
+        counts: Counter[int],
+        paths: Mapping[int, list[Any]],
+        opaque: tuple[type, ...],
+        contents: Mapping[int, Any],
+    ) -> None:
         """``counts`` are the `occurrences` in those values, and ``paths`` lead to the parts that the object holds."""
         self.targets: list[dict[str, Any]] = []
         self._paths = paths
         self._opaque = opaque
+        self._contents = {key: contents[key] for key in contents if key in counts}
         self._aliased = {key for key, count in counts.items() if count > 1 or key in paths}
         self._aliases: dict[int, Alias] = {}
 
     def write(self, value: Any) -> Any:
-        if not self._aliased or not is_data(type(value), self._opaque):
+        if not (self._aliased or self._contents) or not is_data(type(value), self._opaque):
             return value
         if is_tuple(value):
             return map_tuple(self.write, value)
         if (key := id(value)) not in self._aliased:
-            return _filled(shallow_copy(value), self.write) if parts_among([value], self._opaque) else value
+            return self._copy(value) if parts_among([value], self._opaque) else value
         if key not in self._aliases:
             self._aliases[key] = Alias(len(self.targets))
             self.targets.append(target := {})
             if key in self._paths:
                 target["path"] = self._paths[key]
             else:
-                target["value"] = _filled(shallow_copy(value), self.write)
+                target["value"] = self._copy(value)
         return self._aliases[key]
+
+    def _copy(self, part: Any) -> Any:
+        twin = shallow_copy(part)
+        if id(part) in self._contents:
+            fill(twin, self._contents[id(part)])
+        return _filled(twin, self.write)
 
 
 def resolved(root: Any, targets: list[dict[str, Any]], values: list[Any]) -> list[Any]:

@@ -265,8 +265,9 @@ class Loan:
 
     def warn_of_kept_change(self) -> None:
         warn_once(
-            f"{self._step} has not finished, but a change to `{self.name}` stays that it or a parallel step has made: "
-            "write tools that change it as `async def`, or let them change it last"
+            f"{self._step} has not finished, but its change to `{self.name}` may stay, so that a retry repeats it. "
+            "A parallel step has built on the same value, or has run at the same moment. Let tools make such changes "
+            "last, and create the containers that they share before the run"
         )
 
     def apply(self, changes: Changes) -> None:

@@ -9,9 +9,7 @@
 
 A *writer* is any object that stands for one execution of a step. The *committed* content of a part is what the
 handler's part will hold once it has applied all records so far, so the paths in a record refer to that content.
-
-If parallel steps set the same number, each counts with its difference. So ``balance -= 30`` can be undone, or left out
-of another step's record, although that step has subtracted from the result.
+Each part that steps have changed has a `History`, which tells their edits apart.
 """
 
 # These values have any type, so the members of a container are unknown.
@@ -20,34 +18,21 @@ of another step's record, although that step has subtracted from the result.
 from __future__ import annotations
 
 import secrets
-from collections import deque
+from collections import ChainMap, deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property
-from itertools import accumulate, chain, filterfalse
-from operator import is_
-from typing import Any
+from itertools import accumulate, chain, filterfalse, pairwise
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
 from holdfast import InvalidValue
 from holdfast._values.classes.encoding import is_secret
 from holdfast._values.classes.handles import is_from_library, is_resource
-from holdfast._values.classes.rows import is_row_class
-from holdfast.adapters import began_on_earlier_sdk
-from holdfast.agents._recording.values import AGENT_RULES, encode, warn_once
+from holdfast.agents._recording.values import encode, warn_once
 from holdfast.agents._shared_data.aliases import AliasWriter, occurrences
-from holdfast.agents._shared_data.changes import (
-    NUMBERS,
-    Change,
-    Changes,
-    differences,
-    merge,
-    moved_keys,
-    perform,
-    target_of,
-)
+from holdfast.agents._shared_data.changes import Change, Changes, merge, perform, target_of
 from holdfast.agents._shared_data.data import (
     Copier,
     Snapshot,
@@ -64,26 +49,16 @@ from holdfast.agents._shared_data.data import (
     parts_among,
     values_in,
 )
+from holdfast.agents._shared_data.history import Edit, History, ListHistory
 
 _SCALARS = (str, bytes, int, float, type(None))
 
 
-@dataclass(eq=False, slots=True)
-class _Edit:
+class _Difference(NamedTuple):
+    """A change in a record, with a path that starts at its part."""
+
     part: Any
     change: Change
-    writers: set[object]
-    """Those that may have made it. The first of them that commits records it."""
-    previous: Any = None
-    """The number that it has replaced with another number, or None."""
-    is_committed: bool = False
-
-    def replaces(self, earlier: _Edit) -> bool:
-        if earlier.part is not self.part or self.change[0] in ("extend", "members", "move"):
-            return False
-        if self.previous is not None and earlier.previous is not None:
-            return False
-        return bool(self.change[0] == "replace" or self.change[1] == earlier.change[1])
 
 
 class WorkingCopy:
@@ -98,11 +73,11 @@ class WorkingCopy:
         self._sources: dict[int, Any] = {}  # the original of each twin
         self._copy(roots)
         self.value: Any = self._copier.twin_of(original)
-        self._pending: list[_Edit] = []
+        self._pending: list[Edit] = []
         self._recorded_for: set[object] = set()  # the writers that may have made an edit which another has recorded
-        self._committed: dict[int, tuple[Any, Any]] = {}  # each part that steps have changed, and its content
+        self._histories: dict[int, History] = {}  # by the id of each part that steps have changed
         self._added = Snapshot()  # the parts that steps have put in
-        self._adding_edits: dict[int, _Edit] = {}  # by the id of such a part
+        self._recorded: set[int] = set()  # the ids of those that a record has had
 
     @property
     def size(self) -> int:
@@ -134,11 +109,11 @@ class WorkingCopy:
         if is_idle and not is_usable:
             return False
         if is_idle:
-            stale += [self._sources[key] for key in self._committed if key in self._sources]
-            self._committed, self._added, self._adding_edits = {}, Snapshot(), {}
+            stale += [self._sources[key] for key in self._histories if key in self._sources]
+            self._histories, self._added, self._recorded = {}, Snapshot(), set()
         for part in stale:
             twin = self._copier.twins[id(part)]
-            if id(twin) not in self._committed:
+            if id(twin) not in self._histories:
                 content = content_of(part)
                 self._originals.update(part, content)
                 self._copy(parts_among(values_in(content), self._opaque))
@@ -147,104 +122,125 @@ class WorkingCopy:
 
     def note(self, writers_so_far: Callable[[], Collection[object]]) -> None:
         """Find the changes since the last call. ``writers_so_far`` returns those that may have made them."""
+        new_parts: dict[int, Collection[object]] = {}
         for snapshot in (self._added, self._twins):
             for part in snapshot.changed():
                 before, after = snapshot.contents[id(part)], content_of(part)
                 writers = writers_so_far()
-                adding = self._adding_edits.get(id(part))
-                if adding is not None and not adding.is_committed:  # Its value includes this change.
-                    adding.writers.update(writers)
-                    self._watch(list(values_in(after)), adding)
-                else:
-                    self._committed.setdefault(id(part), (part, before.copy()))
-                    found: list[Any] = list(differences(before, after))
-                    if type(after) is list and found and found[0][0] == "set" and self._is_ahead(part):
-                        found = [["replace", [], list(after)]]  # Its indexes may differ in the committed content.
-                    for change in (*found, *self._moves(part, before, after)):
-                        self._pending.append(edit := _Edit(part, change, set(writers), _previous(before, change)))
-                        self._watch(_values_of(change), edit)
+                self._note(self._history_of(part), before, after, writers)
                 snapshot.update(part, after)
+                if not self._is_held(id(part)):
+                    new_parts[id(part)] = writers
+        for key, path in self._paths(set(new_parts), self._latest_content).items():
+            if key in new_parts:
+                self._depend_on(path, new_parts[key])
 
     def commit(self, writer: object) -> Changes:
         """Return the record of a writer's edits. Raises InvalidValue if a value can't be recorded."""
-        own = [edit for edit in self._pending if writer in edit.writers]
-        self._recorded_for = self._recorded_for.union(*(edit.writers for edit in own)) - {writer}
+        own = {edit for edit in self._pending if writer in edit.writers or writer in edit.dependents}
+        others = (edit.writers for edit in own if not edit.is_neutral)
+        self._recorded_for = self._recorded_for.union(*others) - {writer}
         if not own:
             return []
-        net = self._net(own)
-        values = [edit.change[2] for edit in net]
-        counts = occurrences(values, self._opaque, self._is_held)
-        paths = self._paths({id(edit.part) for edit in net}.union(filter(self._is_held, counts)))
-        aliases = AliasWriter(counts, paths, self._opaque)
-        # Inner parts come first, because a change of an outer one may move them.
-        placed = sorted((edit for edit in net if id(edit.part) in paths), key=lambda edit: -len(paths[id(edit.part)]))
-        written = {edit: aliases.write(edit.change[2]) for edit in placed}
-        recorded = {edit for edit in placed if self._is_recorded(edit, written[edit], paths[id(edit.part)])}
+        previews = {key: each.preview(own) for key, each in self._histories.items() if not own.isdisjoint(each.edits)}
+        net = [_Difference(self._histories[key].part, each) for key, (_, found) in previews.items() for each in found]
+        unfinished = set(self._pending) - own
+        contents = {
+            key: previews[key][0] if key in previews else history.committed
+            for key, history in self._histories.items()
+            if not unfinished.isdisjoint(history.edits)
+        }
+        changes = self._record(net, contents)
         for edit in own:
             edit.is_committed = True
-            content = self._committed[id(edit.part)][1]
-            self._perform(content, edit)
-            if edit.previous is not None:
-                written[edit] = content[edit.change[1][0]]
-        changes: list[Change] = [["aliases", [], aliases.targets]] if aliases.targets and recorded else []
-        for edit in placed:
-            operation, key, value = edit.change
-            path = [*paths[id(edit.part)], *key]
-            if edit in recorded:
-                changes.append([operation, path, written[edit]])
-            else:
-                keep_unrecorded(_values_of(edit.change), self._opaque, self._twins.contents)
-                with suppress(LookupError, TypeError):  # The part is in a record that the handler has yet to apply.
-                    if (target := target_of(self._original, [operation, path, value])) is not edit.part:
-                        perform(target, [operation, path, value])
-        later: list[_Edit] = []
-        for edit in reversed(self._pending[:]):
-            if edit.is_committed:
-                later.append(edit)
-            elif any(each.replaces(edit) for each in later):
-                edit.writers.clear()
-        self._pending = [edit for edit in self._pending if edit.writers and not edit.is_committed]
+        self._pending = [edit for edit in self._pending if not edit.is_committed]
+        for key, (content, _) in previews.items():
+            (history := self._histories[key]).committed = content
+            if key not in contents:
+                history.restart(self._latest_content(history.part))
         return [secrets.token_hex(8), *changes] if changes else []
 
     def discard(self, writer: object) -> bool:
-        """Undo the edits that only this writer can have made. Return whether one that it may have made stays."""
-        stays = writer in self._recorded_for or any(edit.writers > {writer} for edit in self._pending)
+        """Undo the edits that only this writer can have made. Return whether one that it may have made stays, or
+        another writer may have computed a value from one."""
+        stays = writer in self._recorded_for
         self._recorded_for.discard(writer)
         for edit in self._pending:
+            if writer in edit.writers and not edit.is_neutral:
+                stays |= bool((edit.writers | edit.dependents) - {writer})
             edit.writers.discard(writer)
-        undone = {id(edit.part) for edit in self._pending if not edit.writers}
-        self._pending = [edit for edit in self._pending if edit.writers]
-        for key in undone:
-            part, committed = self._committed[key]
-            content = committed.copy()
-            for edit in self._pending:
-                if edit.part is part:
-                    self._perform(content, edit)
-            self._fill(part, content)
+            edit.dependents.discard(writer)
+        undone = {edit for edit in self._pending if not (edit.writers or edit.dependents)}
+        self._pending = [edit for edit in self._pending if edit not in undone]
+        for history in self._histories.values() if undone else ():
+            if not undone.isdisjoint(history.edits):
+                stays |= history.is_built_on(undone)
+                self._fill(history.part, history.undo(undone))
         return stays
 
-    def _net(self, edits: list[_Edit]) -> list[_Edit]:
-        """Sum up the edits of each part, so that a record has no value which was there only for a while."""
-        by_part: dict[int, list[_Edit]] = {}
-        for edit in edits:
-            by_part.setdefault(id(edit.part), []).append(edit)
-        net: list[_Edit] = []
-        for key, own in by_part.items():
-            part, before = self._committed[key]
-            if len(own) == 1 or is_row_class(part.__class__):  # What a row has yet to save depends on each edit.
-                net += own
-                continue
-            after = before.copy()
-            for edit in own:
-                self._perform(after, edit)
-            changes = (*differences(before, after), *self._moves(part, before, after))
-            net += (_Edit(part, change, set()) for change in changes)
-        return net
+    def _history_of(self, part: Any) -> History:
+        if id(part) not in self._histories:
+            content = self._latest_content(part)
+            self._histories[id(part)] = (ListHistory if type(content) is list else History)(part, content)
+        return self._histories[id(part)]
 
-    @staticmethod
-    def _moves(part: Any, before: Any, after: Any) -> list[Change]:
-        keeps_order = isinstance(part, dict) and not began_on_earlier_sdk(AGENT_RULES)
-        return [["move", [], keys]] if keeps_order and (keys := moved_keys(before, after)) else []
+    def _note(self, history: History, before: Any, after: Any, writers: Collection[object]) -> None:
+        edits = history.note(before, after, writers)
+        self._pending += edits
+        sets = [edit for edit in edits if edit.change[0] == "set"]
+        lists = [edit for edit in sets if type(edit.change[2]) is list and not self._is_known(edit.change[2])]
+        self._watch([edit.change[2] for edit in sets])
+        for edit in sets:
+            edit.is_neutral = type(edit.change[2]) in (list, dict, set) and not edit.change[2]
+        for edit in lists if type(before) is dict else ():
+            old, new = before.get(edit.change[1][0]), edit.change[2]
+            if type(old) is list and self._is_known(old) and self._is_known(new) and id(new) not in self._histories:
+                edit.is_neutral |= self._continue_history(old, new, writers)
+
+    def _continue_history(self, old: Any, new: Any, writers: Collection[object]) -> bool:
+        """Treat a list that was made from the one that it replaces as an edit of that one. Return whether it was."""
+        history, before, after = self._history_of(old), self._latest_content(old), self._latest_content(new)
+        assert isinstance(history, ListHistory), "it is that of a list"
+        if (branch := history.branch(new, before, after)) is not None:
+            self._histories[id(new)] = branch
+            self._pending += branch.note(before, after, writers)
+        return branch is not None
+
+    def _depend_on(self, path: list[Any], writers: Collection[object]) -> None:
+        """Keep the edits that have put in the part at this path for the writers that have changed it."""
+        parts = [*accumulate(path, lambda owner, step: self._latest_content(owner)[step], initial=self.value)]
+        for inner, owner in pairwise(reversed(parts)):
+            if self._is_held(id(inner)):
+                return
+            for edit in self._histories[id(owner)].edits if id(owner) in self._histories else ():
+                if edit.change[2] is inner:
+                    edit.dependents.update(writers)
+
+    def _record(self, net: list[_Difference], contents: dict[int, Any]) -> list[Change]:
+        """Return the changes of a record. It has ``contents`` for the parts in which other edits are pending."""
+        counts = occurrences([each.change[2] for each in net], self._opaque, self._is_held, contents)
+        wanted = {id(each.part) for each in net}.union(filter(self._is_held, counts))
+        paths = self._paths(wanted, self._committed_content)
+        # Inner parts come first, because a change of an outer one may move them.
+        placed = sorted((each for each in net if id(each.part) in paths), key=lambda each: -len(paths[id(each.part)]))
+        counts = occurrences([each.change[2] for each in placed], self._opaque, paths.__contains__, contents)
+        aliases = AliasWriter(counts, paths, self._opaque, contents)
+        written = [aliases.write(each.change[2]) for each in placed]
+        is_recorded = [self._is_recorded(each, written[at], paths[id(each.part)]) for at, each in enumerate(placed)]
+        changes: list[Change] = [["aliases", [], aliases.targets]] if aliases.targets and any(is_recorded) else []
+        for at, (part, (operation, key, value)) in enumerate(placed):
+            path = [*paths[id(part)], *key]
+            if is_recorded[at]:
+                changes.append([operation, path, written[at]])
+            else:
+                keep_unrecorded(
+                    value if operation in ("extend", "replace") else [value], self._opaque, self._twins.contents
+                )
+                with suppress(LookupError, TypeError):  # The part is in a record that the handler has yet to apply.
+                    if (target := target_of(self._original, [operation, path, value])) is not part:
+                        perform(target, [operation, path, value])
+        self._recorded.update(filter(self._added.contents.__contains__, counts))  # The id of another may be reused.
+        return changes
 
     def _copy(self, roots: list[Any]) -> None:
         for originals, twins in self._copier.copy_parts(roots):
@@ -264,49 +260,38 @@ class WorkingCopy:
     def _snapshot_of(self, part: Any) -> Snapshot:
         return self._twins if id(part) in self._twins.contents else self._added
 
-    def _watch(self, values: list[Any], edit: _Edit) -> None:
-        roots = [part for part in parts_among(values, self._opaque) if id(part) not in self._added.contents]
-        for batch in batches(roots, self._opaque, self._twins.contents):
+    def _watch(self, values: list[Any]) -> None:
+        known = ChainMap(self._twins.contents, self._added.contents)
+        for batch in batches(parts_among(values, self._opaque), self._opaque, known):
             self._added.add(batch)
-            self._adding_edits.update(dict.fromkeys(map(id, batch.parts), edit))
 
-    def _is_ahead(self, part: Any) -> bool:
-        """Return whether a list differs from its committed content."""
-        committed, now = self._committed[id(part)][1], self._snapshot_of(part).contents[id(part)]
-        return len(committed) != len(now) or not all(map(is_, committed, now))
+    def _is_known(self, part: Any) -> bool:
+        return id(part) in self._twins.contents or id(part) in self._added.contents
 
     def _is_held(self, key: int) -> bool:
         """Return whether the part with this id is, or has been, in the committed contents."""
-        return key in self._twins.contents or (key in self._adding_edits and self._adding_edits[key].is_committed)
+        return key in self._twins.contents or key in self._recorded
 
-    @staticmethod
-    def _perform(content: Any, edit: _Edit) -> None:
-        operation, key, value = edit.change
-        if edit.previous is not None and type(now := content.get(key[0], 0)) in NUMBERS and now != edit.previous:
-            with suppress(TypeError):  # A Decimal and a float can't be added.
-                value = now + (value - edit.previous)
-        perform(content, [operation, key, value])
-
-    def _paths(self, wanted: set[int]) -> dict[int, list[Any]]:
-        """Return the path to each of these parts that the committed contents still hold."""
+    def _paths(self, wanted: set[int], read: Callable[[Any], Any]) -> dict[int, list[Any]]:
+        """Return the path to each of these parts that the contents hold which ``read`` returns."""
         paths: dict[int, list[Any]] = {id(self.value): []}
         waiting, missing = deque([self.value]), wanted - {id(self.value)}
         while waiting and missing:
-            content = self._committed_content(owner := waiting.popleft())
+            content = read(owner := waiting.popleft())
             for key, each in content.items() if type(content) is dict else enumerate(content):
-                is_known = id(each) in self._twins.contents or id(each) in self._added.contents or is_tuple(each)
-                if type(content) is not set and is_known and id(each) not in paths:
+                if type(content) is not set and (self._is_known(each) or is_tuple(each)) and id(each) not in paths:
                     paths[id(each)] = [*paths[id(owner)], key]
                     missing.discard(id(each))
                     waiting.append(each)
         return paths
 
     def _committed_content(self, owner: Any) -> Any:
-        if id(owner) in self._committed:
-            return self._committed[id(owner)][1]
+        return self._histories[id(owner)].committed if id(owner) in self._histories else self._latest_content(owner)
+
+    def _latest_content(self, owner: Any) -> Any:
         return owner if is_tuple(owner) else self._snapshot_of(owner).contents[id(owner)]
 
-    def _is_recorded(self, edit: _Edit, written: Any, path: list[Any]) -> bool:
+    def _is_recorded(self, edit: _Difference, written: Any, path: list[Any]) -> bool:
         """Return False for a change that stays in the process. Raises InvalidValue."""
         owners = [*accumulate(path, lambda owner, step: self._committed_content(owner)[step], initial=self.value)]
         if any(map(is_shared_client, owners)):
@@ -332,7 +317,7 @@ class WorkingCopy:
             return False
         return True
 
-    def _is_handle(self, edit: _Edit, owners: list[Any]) -> bool:
+    def _is_handle(self, edit: _Difference, owners: list[Any]) -> bool:
         """Return whether a value that can't be recorded is a handle, a cached value or a library's state."""
         operation, key, value = edit.change
         if operation == "set" and (
@@ -351,7 +336,7 @@ class WorkingCopy:
         )
         return is_handle or (edit.part is objects[-1] and any(map(is_resource, leaves(value, self._opaque))))
 
-    def _may_stay_in_process(self, edit: _Edit, owners: list[Any]) -> bool:
+    def _may_stay_in_process(self, edit: _Difference, owners: list[Any]) -> bool:
         """Return whether a change sets a secret or a client, or is in a part that release 0.4 did not look into."""
         operation, _, value = edit.change
         if operation == "set" and (is_resource(value) or any(map(is_secret, map(type, leaves(value, self._opaque))))):
@@ -361,13 +346,3 @@ class WorkingCopy:
 
 def _objects_among(owners: list[Any]) -> list[Any]:
     return [each for each in owners if is_object(each) or not is_data(type(each), ())]
-
-
-def _values_of(change: Change) -> list[Any]:
-    return change[2] if change[0] in ("extend", "replace") else [change[2]]
-
-
-def _previous(before: Any, change: Change) -> Any:
-    operation, key, value = change
-    is_number = operation == "set" and type(before) is dict and type(value) in NUMBERS
-    return before.get(key[0], 0) if is_number and type(before.get(key[0], 0)) in NUMBERS else None

@@ -87,7 +87,7 @@ async def test_a_retry_finds_the_change_of_a_parallel_tool_but_not_its_own(run, 
         await run(client, publish, Deps(notes=notes))
 
     assert sorted(await play(with_notes, lambda: [[]] * 2, calls=["publish publish"])) == ["mail", "sent"]
-    assert "stays" not in caplog.text
+    assert "may stay" not in caplog.text
 
 
 @pytest.mark.parametrize("first", ["mail", "send"])

@@ -197,7 +197,7 @@ async def test_a_change_to_deps_that_either_of_two_threads_may_have_made_stays_w
         await with_tools(client, [mail, send], Deps(notes=collected))
 
     assert await play(run, lambda: [[]] * 2, calls=["mail send"]) == notes
-    assert "a change to `deps` stays" in caplog.text
+    assert "its change to `deps` may stay" in caplog.text
 
 
 async def test_a_closure_that_outlives_the_handler_is_left_alone():

@@ -3,8 +3,8 @@
 A content is what some of the edits give, in the order in which they were made. With all of them, it is that of the
 working copy. An edit of a list refers to an item instead of an index, which the edits of other steps would shift.
 
-An edit is *relative* if it adds to a number, or appends to a string or tuple. So ``balance -= 30`` can be undone, or
-left out of another step's record, although that step has subtracted from the result.
+An edit is *relative* if it adds to a number, or appends to a tuple. So ``balance -= 30`` can be undone, or left out of
+another step's record, although that step has subtracted from the result. A string may begin like another by chance.
 """
 
 # These values have any type, so the members of a container are unknown.
@@ -24,8 +24,6 @@ from holdfast.adapters import began_on_earlier_sdk
 from holdfast.agents._recording.values import AGENT_RULES
 from holdfast.agents._shared_data.alignment import align
 from holdfast.agents._shared_data.changes import NUMBERS, Change, differences, moved_keys, perform
-
-_APPENDABLE = (str, bytes, tuple)
 
 
 @dataclass(eq=False, slots=True)
@@ -130,9 +128,9 @@ class History:
         return edit
 
     def _appends(self, key: list[Any], old: Any, new: Any) -> bool:
-        if type(new) not in _APPENDABLE or type(old) is not type(new) or is_row_class(self.part.__class__):
+        if type(new) is not tuple or type(old) is not tuple or is_row_class(self.part.__class__):
             return False
-        is_longer = len(new) > len(old) and (all(map(is_, old, new)) if type(new) is tuple else new.startswith(old))
+        is_longer = len(new) > len(old) and all(map(is_, old, new))
         return is_longer and all(each.is_committed or each.is_separable for each in self.edits if each.change[1] == key)
 
 

@@ -643,6 +643,8 @@ class StepWait(_message.Message):
         """This step has timed out, and its retry waits for its thread."""
         LEFTOVER: StepWait._Kind.ValueType  # 7
         """This step's retry waits for a task or a thread that may still change its data."""
+        FAILED_AGENT: StepWait._Kind.ValueType  # 8
+        """The error of an agent's run waits for this step, which was asked to stop."""
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: StepWait.Kind.ValueType  # 0
@@ -660,6 +662,8 @@ class StepWait(_message.Message):
     """This step has timed out, and its retry waits for its thread."""
     LEFTOVER: StepWait.Kind.ValueType  # 7
     """This step's retry waits for a task or a thread that may still change its data."""
+    FAILED_AGENT: StepWait.Kind.ValueType  # 8
+    """The error of an agent's run waits for this step, which was asked to stop."""
 
     STEP_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int

@@ -31,7 +31,7 @@ from holdfast._handler.steps.reports.progress import (
 )
 from holdfast._handler.steps.reports.reporting import notes_of
 from holdfast.context import Context, Future
-from holdfast.errors import Suspended, UsageError
+from holdfast.errors import Cancelled, Suspended, UsageError
 
 __all__ = [
     "AdapterRun",
@@ -50,10 +50,12 @@ __all__ = [
     "interrupt_step",
     "is_in_step",
     "last_increments",
+    "on_late_result",
     "record_increments",
     "retract",
     "retry_by_replay",
     "skip_frames",
+    "wait_for_given_up",
     "was_cancelled",
     "watch_data",
     "without_handover",
@@ -138,6 +140,42 @@ def interrupt_step(future: Future[Any]) -> None:
     context: Any = None if attempt is None else attempt.context
     if context is not None and (step := getattr(future, "step_id", 0)):  # A step that was refused has no id.
         context._journal.completions.leave(step)
+
+
+def on_late_result(step: Future[bytes], receive: Callable[[bytes], None]) -> None:
+    """Call ``receive`` with the result of a step that succeeds although its future was cancelled.
+
+    That happens at the same place in each replay, and outside of the handler's tasks. It must not raise.
+    """
+    cast("Any", step).on_late_result = receive
+
+
+async def wait_for_given_up(steps: Iterable[Future[Any]]) -> None:
+    """Wait until the steps of these cancelled futures have ended, and their results have arrived. This records a step.
+
+    The wait ends after five minutes, or at the invocation's second cancellation. The first one is raised after it.
+    """
+    invocation, _ = current()
+    attempt = None if invocation is None else invocation.active_attempt
+    # A cancellation has already waited for the steps that it has stopped.
+    awaited = [each for each in cast("Iterable[Any]", steps) if not each.is_stopping]
+    if invocation is None or attempt is None or not awaited or invocation.cancellation.delivered > 1:
+        return
+    if (ended := attempt.await_stopped(frozenset(each.step_id for each in awaited))) is None:
+        raise Suspended("this attempt has ended: the handler is unwinding, and nothing more is recorded")
+    for step in awaited:
+        step.delays_error = True
+    try:
+        await asyncio.wait([ended])
+    except Cancelled:
+        if invocation.cancellation.delivered < 2:
+            await asyncio.wait([ended])
+        raise
+    finally:
+        ended.cancel()
+        for step in awaited:
+            step.delays_error = False
+            step.is_stopping |= invocation.cancellation.delivered > 1  # The cleanup does not wait for it either.
 
 
 def is_in_step() -> bool:

@@ -46,6 +46,7 @@ from holdfast.agents._nesting import HandlerNeeded, needs_handler
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._recording.errors import FRAMEWORK_ERROR_CODE
 from holdfast.agents._shared_data.activity import enter_step
+from holdfast.agents._shared_data.late_changes import note_progress, note_step
 from holdfast.agents._turn import ApprovalRequest, Approver, Decision
 from holdfast.context import Future, StepOptions
 from holdfast.errors import FinalError
@@ -177,7 +178,8 @@ class AgentSteps:
         limit = self.options.get("token_limit") or self.options.get("model_limit")
         is_named = bool(limit.name if isinstance(limit, Limit) else limit)
         estimate = prompt_characters // CHARACTERS_PER_TOKEN + ESTIMATED_OUTPUT_TOKENS
-        return await self.ctx.step(
+        note_progress()
+        step = self.ctx.step(
             name=name,
             type=_RECORD,
             identity=_DELEGATING_CALL.get() if arguments is None else None,
@@ -190,6 +192,7 @@ class AgentSteps:
             retry_after=True,
             pause_limit=is_named and not has_fallback,  # The fallback is under the same limit.
         )(_as_bytes(run), arguments)
+        return await note_step(step)
 
     async def tool(self, tool: str, call_id: str, arguments: Any, call: Call, *, raises: Raises = ()) -> bytes:
         """Run a tool call as a step that is named after the tool. ``arguments`` is a JSON value."""
@@ -294,7 +297,7 @@ class AgentSteps:
             enter_step(name)
             return await call()
 
-        return await self.ctx.step(
+        step = self.ctx.step(
             name=name,
             type=_RECORD,
             identity=identity or _DELEGATING_CALL.get(),
@@ -303,6 +306,7 @@ class AgentSteps:
             raises=raises,
             retry_if=_always if raises else None,
         )(_as_bytes(run))
+        return await note_step(step)
 
     async def approve(self, request: ApprovalRequest, call_id: str = "") -> Decision:
         """Wait for a person's decision. An awakeable has no command in the journal, so a step records what is asked."""
@@ -325,7 +329,7 @@ class AgentSteps:
 async def _until_cancelled(step: Future[bytes]) -> bytes:
     """Pass the framework's cancellation on to the tool, which would otherwise have an effect that no history has."""
     try:
-        return await step
+        return await note_step(step)
     except asyncio.CancelledError:
         interrupt_step(step)
         raise

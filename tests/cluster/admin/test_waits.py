@@ -299,7 +299,7 @@ def test_more_failures_than_attempts_are_explained(failures: int, words: str) ->
     assert words in explained.causes[0].text
 
 
-@pytest.mark.parametrize("wait", [StepWait.STOPPING, StepWait.ENDING])
+@pytest.mark.parametrize("wait", [StepWait.STOPPING, StepWait.ENDING, StepWait.FAILED_AGENT])
 def test_the_wait_for_a_step_that_was_asked_to_stop_names_its_way_out(wait: StepWait.Kind.ValueType) -> None:
     explained = pb.ExplainedInvocation(causes=[pb.Cause(kind=pb.Cause.STEP, name="charge", step_wait=wait)])
     put_into_words(explained)

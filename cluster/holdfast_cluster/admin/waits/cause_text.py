@@ -246,6 +246,11 @@ _STEP_WAITS: Mapping[int, tuple[str, str]] = {
         "; the handler has ended, so that step was asked to stop, and the run ends after it",
         "the wait ends with the step, after five minutes, or at a second `cancel`; the step's result is then lost",
     ),
+    StepWait.FAILED_AGENT: (
+        "; an agent's run has failed, so that step was asked to stop, and the run raises its error after it",
+        "the wait ends with the step, after five minutes, or at a second `cancel`; the step may then act after the "
+        "cleanup",
+    ),
     StepWait.TIMED_OUT: (
         "; that step has timed out, and its retry waits for its thread, whose success would still count",
         "the wait is limited, but doubles with each failure; set timeouts on the step's blocking calls, or give its "

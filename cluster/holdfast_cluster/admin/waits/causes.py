@@ -53,7 +53,12 @@ WAITING_UPDATES_MAX = 5
 """Limit on the updates listed for one run. The last one that is listed says how many more there are."""
 INBOX_COUNTED_MAX = 1_000
 """Limit on the rows of an inbox that are read to count the calls ahead of one."""
-_WAITS_FOR_THREADS = (protocol_pb2.StepWait.UNDOS, protocol_pb2.StepWait.STOPPING, protocol_pb2.StepWait.ENDING)
+_WAITS_FOR_THREADS = (
+    protocol_pb2.StepWait.UNDOS,
+    protocol_pb2.StepWait.STOPPING,
+    protocol_pb2.StepWait.ENDING,
+    protocol_pb2.StepWait.FAILED_AGENT,
+)
 _NEEDS_NO_APP = (Status.SCHEDULED, Status.INBOXED, Status.LIMITED, Status.SUSPENDED)
 
 REMARKS = frozenset({

@@ -66,6 +66,7 @@ def _step_waits(attempt: Attempt, steps: AttemptSteps) -> list[pb.StepWait]:
     has_left_tasks = cancellation.stop is None and cancellation.cleanup_from > 0 and type(attempt.phase) is Running
     stop = StepWait.ENDING if has_left_tasks or type(attempt.phase) is Ending else StepWait.STOPPING
     is_stopping = cancellation.cleanup_from > 0 or isinstance(attempt.phase, WindingDown)
+    is_stopping = is_stopping or any(step.delays_error for step in steps.executing)
     has_threads = attempt.invocation.id in environment.steps.abandoned
     if not (steps.waits or sagas or is_postponed or held or is_stopping or has_threads):
         return []

@@ -104,6 +104,8 @@ SEAL_RULES = 6
 """A keyed call under a codec has a seal, and fails if its result comes with another; see `_calls.repeated_keys`."""
 CODE_DIGEST_RULES = 6
 """The nodes store which code waits for a signal, whatever the rules of the invocation; see `code_digest`."""
+LATE_CHANGE_RULES = 6
+"""A failed agent waits for the steps that may change its ``deps``. `_shared_data.late_changes` has this number too."""
 CURRENT_RULES = 6
 
 

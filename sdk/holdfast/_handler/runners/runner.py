@@ -61,6 +61,10 @@ class DurableFuture(CallFuture[T], Awakeable[T]):
     """Whether the cleanup of its run has begun, which must fail; see `failed_gathers`."""
     is_of_left_task = False
     """Whether it was open when the handler ended and left tasks that clean up; see `left_tasks`."""
+    delays_error = False
+    """Whether the error of its framework's run waits for it, although the future was cancelled."""
+    on_late_result: Callable[[T], None] | None = None
+    """Called with its value if it succeeds although the future was cancelled."""
     framework_run: FrameworkRun | None = None
     """The run that has issued it from one of its tasks."""
 

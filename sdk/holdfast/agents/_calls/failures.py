@@ -6,7 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 from holdfast import Cancelled, NotDurable, UsageError
-from holdfast.adapters import FrameworkRun
+from holdfast.agents._shared_data.late_changes import SharingRun
 from holdfast.errors import FinalError
 
 ENDING_RULES = 5
@@ -23,7 +23,7 @@ class FailureLatch:
 
     def __init__(self) -> None:
         self._failure: Exception | None = None
-        self.run = FrameworkRun()
+        self.run = SharingRun()
 
     @property
     def is_terminal(self) -> bool:

@@ -85,6 +85,10 @@ class Shared:
             shared = _IN_USE[id(value)] = cls(value, opaque)
         return shared
 
+    @property
+    def has_data(self) -> bool:
+        return bool(_roots(self.value, self._opaque))
+
     def lend(self, name: str, step: str) -> Loan:
         """In the handler: return the context in which to wait for one step. The names are for messages."""
         return Loan(self, name, step)
@@ -250,7 +254,13 @@ class Loan:
         self.is_open = True
         """Whether the handler still waits for the step."""
 
+    @property
+    def has_data(self) -> bool:
+        """Whether the object has anything whose changes a step records."""
+        return self._shared.has_data
+
     def __enter__(self) -> Self:
+        self.is_open = True
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -147,7 +147,7 @@ class DurableGraph:
         handled, stream = sys.exception(), AsyncExitStack()
         item = _END
         try:
-            async with stream:
+            async with call.keeping_late_changes(), stream:
                 inner = stream.enter_context(node_tasks(self._twin, call.config))
                 items = self._twin.astream(call.input, inner, **call.kwargs)
                 stream.push_async_callback(items.aclose)
@@ -246,10 +246,11 @@ class DurableGraph:
         """Run a graph without a thread. However it ends, ``state`` has the values of its last checkpoint."""
         form = {"stream_mode": "values", "version": "v1", "subgraphs": False}
         arguments = {"output_keys": self._twin.output_channels} | call.kwargs | form
-        with node_tasks(self._twin, call.config) as config, _in_handler(call.run):
-            async for values in self._twin.astream(call.input, config, **arguments):
-                state.clear()
-                state.update(values)
+        async with call.keeping_late_changes():
+            with node_tasks(self._twin, call.config) as config, _in_handler(call.run):
+                async for values in self._twin.astream(call.input, config, **arguments):
+                    state.clear()
+                    state.update(values)
         call.run.failures.check()
 
     def _check_nesting(self) -> None:
@@ -259,13 +260,14 @@ class DurableGraph:
 
     async def _invoke(self, call: _Call) -> Any:
         try:
-            with node_tasks(self._twin, call.config) as config, _in_handler(call.run):
-                result = await self._twin.ainvoke(call.input, config, **call.kwargs)
-                if isinstance(result, GraphOutput):
-                    result = replace(result, value=await validated(call.run, _OUTPUT, result.value))
-                elif call.kwargs.get("version") == "v2":  # It is a list of the stream's items.
-                    for item in result:
-                        item["data"] = await validated(call.run, _OUTPUT, item["data"])
+            async with call.keeping_late_changes():
+                with node_tasks(self._twin, call.config) as config, _in_handler(call.run):
+                    result = await self._twin.ainvoke(call.input, config, **call.kwargs)
+                    if isinstance(result, GraphOutput):
+                        result = replace(result, value=await validated(call.run, _OUTPUT, result.value))
+                    elif call.kwargs.get("version") == "v2":  # It is a list of the stream's items.
+                        for item in result:
+                            item["data"] = await validated(call.run, _OUTPUT, item["data"])
             call.run.failures.check()
         except _FINAL:
             await call.end_early()
@@ -288,6 +290,7 @@ class _Call:
     ) -> None:
         modes = _check_arguments(input, kwargs)
         self.run = GraphRun(steps, records_custom="custom" in modes)
+        self.keeping_late_changes = self.run.failures.run.keeping_late_changes
         self._thread: ThreadCheckpoints | None = None
         config = config or {}
         configurable = config.get("configurable", {})

@@ -29,6 +29,7 @@ from holdfast.agents._calls.failures import FailureLatch
 from holdfast.agents._calls.validation import VALIDATION
 from holdfast.agents._options import AgentOptions, is_handler_code, tool_options
 from holdfast.agents._recording.values import AGENT_RULES, decode
+from holdfast.agents._shared_data.late_changes import with_late_changes
 from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, call_identity
 from holdfast.agents._turns.revisions import HISTORY_RULES
@@ -238,7 +239,7 @@ class GraphRun:
         with self.failures.watching(), work.input, work.context:
             while True:
                 work.is_in_step, work.executed = True, None
-                outcome: dict[str, Any] = decode(await start_step())
+                outcome: dict[str, Any] = decode(await with_late_changes(work.context, _context_changes, start_step()))
                 work.is_in_step = False
                 if "arguments" in outcome:
                     work.validated = outcome["arguments"]
@@ -262,6 +263,11 @@ class GraphRun:
         if "error" in outcome:
             raise rebuild(outcome["error"], work.catches)
         return outcome["result"]
+
+
+def _context_changes(outcome: bytes) -> Any:
+    """The changes to the state are left out, since the graph drops the writes of a node that it has cancelled."""
+    return decode(outcome).get("context", [])
 
 
 async def _ask(work: Work, outcome: dict[str, Any], noted: NotedCall | None) -> None:

@@ -26,6 +26,7 @@ from holdfast.agents._calls.failures import FailureLatch
 from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._recording.errors import as_terminal
 from holdfast.agents._recording.values import decode, encode
+from holdfast.agents._shared_data.late_changes import with_late_changes
 from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._shared_data.shared import Shared
 from holdfast.agents._steps import AgentSteps, Call, record
@@ -87,13 +88,18 @@ class AgentRun:
                 return record(lambda: encode([result, draft.commit(), *added_usage()], masks_secrets=masks_secrets))
 
         with loan, self.failures.watching(is_cleanup=is_cleanup):
-            if (recorded := await start_step(execute)) is None:
+            if (recorded := await with_late_changes(loan, _changes_in, start_step(execute))) is None:
                 return await function(wrapper)
             result, changes, *usages = decode(recorded)
             loan.apply(changes)
         for usage in usages:
             wrapper.usage.add(deserialize_usage(usage))
         return result
+
+
+def _changes_in(recorded: bytes) -> Any:
+    """A function that has to run as handler code has an empty record."""
+    return decode(recorded)[1] if recorded else []
 
 
 async def call_function(function: Callable[..., Any], *arguments: Any) -> Any:

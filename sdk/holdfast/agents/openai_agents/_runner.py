@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Generator
-from contextlib import AbstractContextManager, aclosing, contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, aclosing, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, cast
 
@@ -58,17 +58,21 @@ class DurableRunner:
         self.sdk: Any = dispatcher.previous
 
     async def run(self, agent: Agent[Any], input: Any, **options: Any) -> RunResult:
-        with self._ending(), self.running():
-            twin, options = self._prepare(agent, input, options)
-            result: RunResult = await self.sdk.run(twin, input, **options)
-            while result.interruptions:
-                result = await self.sdk.run(twin, await self.decide(result), **resumed(options))
+        async with self.keeping_late_changes():
+            with self._ending(), self.running():
+                twin, options = self._prepare(agent, input, options)
+                result: RunResult = await self.sdk.run(twin, input, **options)
+                while result.interruptions:
+                    result = await self.sdk.run(twin, await self.decide(result), **resumed(options))
         return result
 
     def run_streamed(self, agent: Agent[Any], input: Any, **options: Any) -> DurableStream:
         ending = self._ending()
         with self.running():
             return DurableStream(self, *self._prepare(agent, input, options), input, ending)
+
+    def keeping_late_changes(self) -> AbstractAsyncContextManager[None]:
+        return self._run.failures.run.keeping_late_changes()
 
     def _ending(self) -> AbstractContextManager[None]:
         """Return a block that ends the run's MCP sessions. An agent that is a tool leaves them to the outer one."""
@@ -154,8 +158,9 @@ class DurableStream:
             while True:
                 async with aclosing(cast("AsyncGenerator[StreamEvent]", self._result.stream_events())) as events:
                     while True:
-                        with self._runner.running():  # The caller's code between two events is not part of the run.
-                            event = await anext(events, None)
+                        async with self._runner.keeping_late_changes():
+                            with self._runner.running():  # The caller's code between two events is not part of the run.
+                                event = await anext(events, None)
                         if event is None:
                             break
                         yield event

@@ -31,12 +31,13 @@ from pydantic_ai.toolsets import FunctionToolset
 from pydantic_core import to_json
 
 from holdfast import Context, DefinitionError, UsageError
-from holdfast.adapters import FrameworkRun, StepThreads, current_context, draw_id, inline_executor, is_in_step
+from holdfast.adapters import StepThreads, current_context, draw_id, inline_executor, is_in_step
 from holdfast.agents._files import File, Message
 from holdfast.agents._mcp.scopes import Scope
 from holdfast.agents._nesting import check_nesting
 from holdfast.agents._options import AgentOptions, check_options
 from holdfast.agents._recording.errors import as_terminal, terminal_errors
+from holdfast.agents._shared_data.late_changes import SharingRun
 from holdfast.agents._steps import APPROVER, AgentSteps
 from holdfast.agents._turn import Approver, TurnResult, TurnRunner
 from holdfast.agents._turns.turn_arguments import TurnsWithArguments
@@ -143,28 +144,29 @@ class DurableAgent(WrapperAgent[AgentDepsT, OutputDataT]):
             kwargs["conversation_id"] = str(draw_id(ctx))
         started: AgentRun[AgentDepsT, Any] | None = None
         scope = Scope(ctx)
-        with (
-            scope.entered(),
-            scope.ending(),
-            FrameworkRun().entered(),
-            terminal_errors(AgentRunError, FallbackExceptionGroup, *NON_RETRYABLE_ERRORS),
-            inline_executor(),
-            self.using_thread_executor(_THREADS),
-            replay_scope(),
-        ):
-            agent = durability.with_output_steps(self.wrapped, kwargs.get("output_type"))
-            try:
-                async with agent.iter(*args, **kwargs) as started:
-                    yield started
-            except Exception as error:
-                if started is not None:
-                    stabilize(started.new_messages(), ctx)
-                    _note_results(started)
-                    if (failure := unsendable_result(error, started.all_messages())) is not None:
-                        raise failure from error
-                raise
-            _note_results(started)
-            stabilize(started.new_messages() if started.result is None else started.result.new_messages(), ctx)
+        async with (sharing := SharingRun()).keeping_late_changes():
+            with (
+                scope.entered(),
+                scope.ending(),
+                sharing.entered(),
+                terminal_errors(AgentRunError, FallbackExceptionGroup, *NON_RETRYABLE_ERRORS),
+                inline_executor(),
+                self.using_thread_executor(_THREADS),
+                replay_scope(),
+            ):
+                agent = durability.with_output_steps(self.wrapped, kwargs.get("output_type"))
+                try:
+                    async with agent.iter(*args, **kwargs) as started:
+                        yield started
+                except Exception as error:
+                    if started is not None:
+                        stabilize(started.new_messages(), ctx)
+                        _note_results(started)
+                        if (failure := unsendable_result(error, started.all_messages())) is not None:
+                            raise failure from error
+                    raise
+                _note_results(started)
+                stabilize(started.new_messages() if started.result is None else started.result.new_messages(), ctx)
 
     @asynccontextmanager
     async def _run_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[Any]:

@@ -47,6 +47,8 @@ from holdfast.agents._calls.validation import schema_of, validate_once
 from holdfast.agents._options import is_handler_code
 from holdfast.agents._recording.errors import as_terminal
 from holdfast.agents._recording.values import AGENT_RULES, CLASSES_MAX, declaring, decode, encode, warn_once
+from holdfast.agents._shared_data.changes import Changes
+from holdfast.agents._shared_data.late_changes import with_late_changes
 from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._shared_data.shared import Draft, Loan, Shared
 from holdfast.agents._steps import CHARACTERS_PER_TOKEN, AgentSteps, Call, note_request, record, report_usage
@@ -182,8 +184,9 @@ class _BoundOperation(BoundDurableOperation[Any, Any, Any]):
                     raise
                 raise failure from error
 
+        step = self._run_step(params, call)
         try:
-            outcome = json.loads(await self._run_step(params, call))
+            outcome = json.loads(await (step if loan is None else with_late_changes(loan, _changes_in, step)))
         finally:
             record_durable_unit(executed=is_executed)
         if loan is not None and "deps" in outcome:
@@ -332,6 +335,12 @@ def _characters(messages: list[ModelMessage]) -> int:
             later = messages_json(messages[position + 1 :])
             return message.usage.total_tokens * CHARACTERS_PER_TOKEN + len(later)
     return len(messages_json(messages))
+
+
+def _changes_in(result: bytes) -> Changes:
+    outcome = json.loads(result)
+    changes: Changes = _from_text(outcome["deps"]) if "deps" in outcome else []
+    return changes
 
 
 def _run_context(params: Any) -> RunContext[Any]:

@@ -19,6 +19,7 @@ from pydantic_ai.output import ToolOutput
 from holdfast import InvalidValue
 from holdfast.adapters import watch_data
 from holdfast.agents._recording.values import declaring, decode, encode
+from holdfast.agents._shared_data.late_changes import with_late_changes
 from holdfast.agents._shared_data.own_code import watch_code
 from holdfast.agents._steps import record
 from holdfast.agents._turns.unanswered import note_call
@@ -98,6 +99,10 @@ async def _run(
             advice = f'if {name} has no effects, pass tools={{"{option}": {{"durable": False}}}} to durable'
             raise InvalidValue(f"{error}; {advice}") from None
 
+    def read(content: bytes) -> Any:
+        with declaring(backend.output_classes):
+            return decode(content)
+
     with backend.deps(ctx).lend("deps", name) as loan:
 
         async def execute() -> bytes | Exception:
@@ -109,11 +114,11 @@ async def _run(
                     outcome["usage"] = JSON_CODEC.dump(RunUsage, own.usage - before)
                 return record(write, outcome, draft)
 
-        content = await backend.steps.callback(name, ctx.tool_call_id or "", execute, option, raises=TOOL_ERRORS)
+        step = backend.steps.callback(name, ctx.tool_call_id or "", execute, option, raises=TOOL_ERRORS)
+        content = await with_late_changes(loan, lambda late: read(late)["deps"] if late else [], step)
         if content is None:
             return await call(ctx)
-        with declaring(backend.output_classes):
-            recorded: dict[str, Any] = decode(content)
+        recorded: dict[str, Any] = read(content)
         loan.apply(recorded["deps"])
     if "usage" in recorded:
         ctx.usage.incr(JSON_CODEC.load(RunUsage, recorded["usage"]))

@@ -52,6 +52,8 @@ class StepWaits:
                 kind = StepWait.UNDOS
             elif step.phase is RUNNING and step.is_stopping:
                 kind = stop
+            elif step.phase is RUNNING and step.delays_error:
+                kind = StepWait.FAILED_AGENT
             elif step.has_timed_out:
                 kind = StepWait.TIMED_OUT
             else:

@@ -351,3 +351,34 @@ async def test_a_change_that_the_run_has_gone_on_without_overwrites_no_later_one
         return deps.charges
 
     assert await result_of(body) == ([], False)
+
+
+async def test_a_reset_keeps_the_late_success(shop):
+    failing, shop.book = [shop.book], lambda: failing.pop()() if failing else "booked"
+    shop.book.__name__ = "book"
+
+    async def body(ctx):
+        await pydantic_ai(shop, deps := Deps())
+        return deps.charges
+
+    async with waiting(body) as (engine, sent):
+        shop.may_end.set()
+        with pytest.raises(TerminalError, match="sold out"):
+            await sent.result()
+        await engine.reset(sent.id)
+        assert await sent.result() == ["ch_1"]
+    assert shop.ledger == ["charge"]
+
+
+async def test_the_timeout_of_the_handler_ends_the_wait(shop):
+    async def body(ctx):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                ctx.signal("give up", str).add_done_callback(lambda _: limit.reschedule(0))
+                await pydantic_ai(shop, Deps())
+        return []
+
+    async with waiting(body) as (engine, sent):
+        await engine.signal(sent.id, "give up", "")
+        assert (await sent.result(), shop.ledger) == ([], [])
+        shop.may_end.set()

@@ -19,13 +19,14 @@ CODED_HEADER = "x-holdfast-coded"
 """The request header that indicates that the caller uses a codec, and can decode an encoded response."""
 CODED_AT_RANDOM = "random"
 """Its value when a client repeats a request that got 422, because only the ciphertexts are known to differ."""
-CODED_DIGEST_CHARACTERS = 16
+CODEC_CHARACTERS = 12
 """In a call with an idempotency key, its value begins with a digest of this length, of an encoded constant. That
-changes with the sender's types, with the codec's key, and each time if the codec is random. The input's *seal* follows:
-its encoded digest, in base64. A node can compare the seals of two calls that begin alike; otherwise only a sender can.
-"""
+changes with the sender's types and defaults, with the codec's key, and each time if the codec is random."""
+CODED_DIGEST_CHARACTERS = 2 * CODEC_CHARACTERS
+"""A digest of the encoded value follows, which a node can compare if two calls begin alike. After both comes the
+input's *seal* in base64, which only a sender can compare."""
 SEAL_CHARACTERS_MAX = 1_024
-"""The longest seal, since it is stored for as long as the key. That of Fernet has about 170 characters."""
+"""The longest seal, since it is stored for as long as the key. Fernet's has about 230 characters for a few fields."""
 SEAL_REASON = "seal:"
 """The reason of a client's 422 if the seal of the first input follows it."""
 

@@ -52,12 +52,40 @@ def outline_of(body: bytes, declaration: Declaration) -> bytes:
 
 def repeats(first: bytes, outline: bytes, declaration: Declaration) -> bool:
     """Return whether ``outline`` has the value of ``first``, apart from members that its declaration lacks."""
-    earlier, later = _entries(first), _entries(outline)
-    if declaration.shape and not declaration.has_unlisted_fields:
-        parameters = declaration.shape.removeprefix(ONE_VALUE).split(",")
-        names = {_digest(name, _NAME_BYTES) for name in (*parameters, *(each.name for each in declaration.fields))}
+    return _repeats(_entries(first), _entries(outline), _names(declaration))
+
+
+def with_names(outline: bytes, declaration: Declaration) -> bytes:
+    """Return an outline with the declared names that it lacks, for `named_repeats`; nothing if either is unknown."""
+    if not outline or (names := _names(declaration)) is None:
+        return b""
+    lacked = names - {entry[:_NAME_BYTES] for entry in _entries(outline)}
+    return bytes([len(outline) // _ENTRY_BYTES]) + outline + b"".join(sorted(lacked))
+
+
+def named_repeats(first: bytes, second: bytes) -> bool:
+    """Like `repeats`, for two results of `with_names`."""
+    (earlier, _), (later, lacked) = _split(first), _split(second)
+    return _repeats(earlier, later, lacked | {entry[:_NAME_BYTES] for entry in later})
+
+
+def _split(named: bytes) -> tuple[set[bytes], set[bytes]]:
+    end = 1 + named[0] * _ENTRY_BYTES
+    return _entries(named[1:end]), _entries(named[end:], _NAME_BYTES)
+
+
+def _repeats(earlier: set[bytes], later: set[bytes], names: set[bytes] | None) -> bool:
+    if names is not None:
         earlier = {entry for entry in earlier if entry in later or entry[:_NAME_BYTES] in names}
     return bool(later) and earlier == later
+
+
+def _names(declaration: Declaration) -> set[bytes] | None:
+    """Return the digests of all parameters and fields; None if the declaration does not list them."""
+    if not declaration.shape or declaration.has_unlisted_fields:
+        return None
+    parameters = declaration.shape.removeprefix(ONE_VALUE).split(",")
+    return {_digest(name, _NAME_BYTES) for name in (*parameters, *(each.name for each in declaration.fields))}
 
 
 def messages_agree(first: bytes, first_declaration: str, second: bytes, second_declaration: str) -> bool:
@@ -128,5 +156,5 @@ def _digest(value: object, size: int) -> bytes:
     return blake2b(json.dumps(value).encode(), digest_size=size).digest()
 
 
-def _entries(outline: bytes) -> set[bytes]:
-    return {outline[at : at + _ENTRY_BYTES] for at in range(0, len(outline), _ENTRY_BYTES)}
+def _entries(outline: bytes, size: int = _ENTRY_BYTES) -> set[bytes]:
+    return {outline[at : at + size] for at in range(0, len(outline), size)}

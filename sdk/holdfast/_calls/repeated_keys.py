@@ -3,8 +3,9 @@
 A node compares the bodies, but it can't tell a set from a list or sort ciphertext, and may have kept only a digest. So
 clients and handlers serialise the value a second time with those sorted, and send the digest of that too.
 
-Under a codec that digest is encoded, as the input's *seal*. A cipher with a random nonce makes all seals differ, so the
-node hands the first one to the sender of a repeat, who decodes both.
+Under a codec that digest and the input's outline are encoded, as its *seal*. The node hands the first one to the sender
+of a repeat, who decodes both and compares them as a node compares plain inputs. Only the two seals decide, so a replay
+decides alike after a release.
 """
 
 from __future__ import annotations
@@ -14,13 +15,22 @@ from collections.abc import Callable, Iterable
 
 from holdfast._values.mode import Mode, in_mode
 from holdfast.codec import Codec, CodecFailed, decode, encode
-from holdfast_proto.features.events import CODED_DIGEST_CHARACTERS, SEAL_CHARACTERS_MAX
+from holdfast_proto.features.events import CODEC_CHARACTERS, SEAL_CHARACTERS_MAX
 from holdfast_proto.values.bodies import digest_of, sorted_json
 from holdfast_proto.values.declarations import parse_declaration
 from holdfast_proto.values.notes import NOTE_ENDINGS
-from holdfast_proto.values.outlines import outline_of
+from holdfast_proto.values.outlines import named_repeats, outline_of, with_names
 
-_TYPES_BYTES = 4
+_TYPES_BYTES, _VALUE_BYTES = 4, 6
+# The content of a seal. It is stored, so its layout must not change.
+_TYPES = slice(0, _TYPES_BYTES)
+"""A digest of the sender's types, without the values of their defaults, which may differ in each process."""
+_BODY = slice(_TYPES.stop, _TYPES.stop + _VALUE_BYTES)
+"""The `sorted_digest`."""
+_VALUE = slice(_BODY.stop, _BODY.stop + _VALUE_BYTES)
+"""A digest of the outline, if there is one, so that 5.0 equals 5 and a default may be left out."""
+_OUTLINE = slice(_VALUE.stop, None)
+"""The outline `with_names`, if it fits. Only this can be compared with an input of other types."""
 
 
 def with_sorted_dicts(body: bytes, serialize: Callable[[], bytes]) -> bytes:
@@ -37,32 +47,40 @@ def sorted_digest(sorted_body: bytes) -> bytes:
 
 
 def digest_to_seal(sorted_body: bytes, declaration: str) -> bytes:
-    """Like `sorted_digest`, under a codec: a digest of the sender's types, followed by one of the value.
-
-    The second is of the outline that a node would compare, so 5.0 equals 5, and a default may be left out."""
+    """Like `sorted_digest`, under a codec: a digest of the sender's types and defaults, and the content of the seal."""
     declared = parse_declaration(declaration)
-    types = repr((declared.digest, sorted(declared.defaults.items()), sorted(declared.fields), declared.validators))
-    outline = outline_of(sorted_body, declared)
-    value = digest_of(outline) if outline else sorted_digest(sorted_body)
-    return digest_of(types.encode())[:_TYPES_BYTES] + value[_TYPES_BYTES:]
+    types = declared.digest, sorted(each[:2] for each in declared.fields), declared.validators
+    defaults = sorted(declared.defaults.items()), sorted(declared.fields)
+    outline, digest = outline_of(sorted_body, declared), sorted_digest(sorted_body)
+    value = digest_of(outline) if outline else digest
+    head = digest_of(repr(types).encode())[:_TYPES_BYTES] + digest[:_VALUE_BYTES] + value[:_VALUE_BYTES]
+    # The outline of a class that is written as an array changes with each new field.
+    named = b"" if declared.arrays else with_names(outline, declared)
+    return digest_of(repr((types, defaults)).encode())[:_TYPES_BYTES] + head + named
 
 
 def coded_digests(codec: Codec, digest: bytes) -> str:
     """Return the value of `CODED_HEADER` for a body with this `digest_to_seal`. Raises CodecFailed.
 
-    The digest is encoded, since it would give away a value that can be guessed.
+    The digests are encoded, since they would give away a value that can be guessed.
     """
-    encoded, constant = encode(codec, digest), encode(codec, digest[:_TYPES_BYTES])
-    if encode(codec, digest) != encoded:
-        constant = encoded  # A short nonce may recur, and a node would then compare two seals that differ by chance.
-    seal = b64encode(encoded).decode()
-    return digest_of(constant).hex()[:CODED_DIGEST_CHARACTERS] + seal if len(seal) <= SEAL_CHARACTERS_MAX else "1"
+    release, content = digest[:_TYPES_BYTES], digest[_TYPES_BYTES:]
+    value = encode(codec, release + content[_VALUE])
+    # A short nonce may recur, and a node would then compare two values that differ by chance.
+    constant = encode(codec, release) if encode(codec, release + content[_VALUE]) == value else value
+    for_nodes = "".join(digest_of(each).hex()[:CODEC_CHARACTERS] for each in (constant, value))
+    seals = (b64encode(encode(codec, each)).decode() for each in (content, content[: _OUTLINE.start]))
+    return next((for_nodes + seal for seal in seals if len(seal) <= SEAL_CHARACTERS_MAX), "1")
 
 
 def seals_differ(codec: Codec, seals: Iterable[str]) -> bool:
-    """Return whether the inputs with these seals have the same types, and are known to have different values."""
+    """Return whether a repeat is known to have other input. ``seals`` has that of the first input, and then its own."""
     try:
-        digests = {decode(codec, b64decode(seal)) for seal in seals}
+        first, again = (decode(codec, b64decode(seal)) for seal in seals)
     except (CodecFailed, ValueError):
         return False  # The key of the first one may have been retired.
-    return len(digests) > len({digest[:_TYPES_BYTES] for digest in digests})
+    if first[_BODY] == again[_BODY] or first[_VALUE] == again[_VALUE]:
+        return False
+    if first[_OUTLINE] and again[_OUTLINE]:
+        return not named_repeats(first[_OUTLINE], again[_OUTLINE])
+    return first[_TYPES] == again[_TYPES]

@@ -9,8 +9,8 @@ digest with its sets sorted too. A handler's is in the input. A client's is the 
 releases store unchanged for as long as the key. Two bodies are also the same if only a release of their sender has made
 them differ; see `outlines`.
 
-Encoded bodies can be compared only if their senders have the same types. A node can do that if the codec encodes equal
-values alike. Otherwise it hands the `first_seal` to the second sender.
+A node can compare encoded bodies if their senders have the same types and defaults, and the codec encodes equal values
+alike. Otherwise it hands the `first_seal` to the second sender.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from holdfast_partition_processor.model.ids import UUID_BYTES
 from holdfast_partition_processor.model.invocation import Invocation
 from holdfast_proto import protocol_pb2 as pb
 from holdfast_proto.features.events import (
+    CODEC_CHARACTERS,
     CODED_AT_RANDOM,
     CODED_DIGEST_CHARACTERS,
     CODED_HEADER,
@@ -88,11 +89,11 @@ def _differs(storage: t.TableReader, row: Invocation, call: Invoke, *, is_asked:
     if not reads_summaries or len(row.input_digest) == DIGEST_BYTES:
         return is_asked or not body.startswith(CODEC_MARK)
     if first.types != again.types:
-        return False
+        return is_asked and bool(first.coded_digests and again.coded_digests)
     if again.types is None:
         return not outlines.repeats(first.outline, again.outline, _declaration(entry))
-    codec = again.coded_digests[:CODED_DIGEST_CHARACTERS]
-    return first.coded_digests != again.coded_digests if codec and first.coded_digests.startswith(codec) else is_asked
+    codec, value = again.coded_digests[:CODEC_CHARACTERS], again.coded_digests[:CODED_DIGEST_CHARACTERS]
+    return not first.coded_digests.startswith(value) if codec and first.coded_digests.startswith(codec) else is_asked
 
 
 def seal_of(call: Invoke) -> str:

@@ -2,16 +2,20 @@
 
 import asyncio
 import zlib
+from collections import namedtuple
+from datetime import date
 from itertools import cycle, permutations
 from typing import Any
 
+import pydantic
 import pytest
 from cryptography.fernet import Fernet, MultiFernet
 
 from holdfast import Context, IngressError, Service, TerminalError
 from holdfast._calls.repeated_keys import coded_digests, digest_to_seal
 from holdfast.testing import Engine
-from holdfast_proto.features.events import CODED_DIGEST_CHARACTERS
+from holdfast_proto.features.events import CODEC_CHARACTERS, CODED_DIGEST_CHARACTERS
+from tests.sdk.testing.calls.test_lasting_keys import Keyed
 from tests.sdk.testing.step_tools import unconsumed
 
 OLD_KEY, NEW_KEY = Fernet.generate_key(), Fernet.generate_key()
@@ -144,7 +148,7 @@ async def test_each_call_of_a_handler_is_compared_and_a_replay_decides_alike() -
     async with Engine([bank.service], codec=Encrypted(OLD_KEY)) as engine:
         sent = await engine.send(bank.both, [5, 6, 5])
         await engine.advance("2h")
-        await engine.deploy([bank.service])
+        await engine.deploy([Bank(usual_fee=1).service])
         assert await sent.result() == [200, 422, 200]
 
 
@@ -178,4 +182,102 @@ def test_a_node_compares_no_seals_of_a_codec_whose_few_nonces_recur() -> None:
 
     digest = digest_to_seal(b"5", "")
     headers = {coded_digests(Prefixed(*nonces), digest) for nonces in permutations([b"a", b"b", b"c"])}
-    assert len({header[:CODED_DIGEST_CHARACTERS] for header in headers}) == len(headers)
+    compared = {header[:CODED_DIGEST_CHARACTERS] for header in headers}
+    assert len({each[:CODEC_CHARACTERS] for each in compared}) == len(compared) > 1
+
+
+class Release:
+    """A program whose model has ``cents`` and these fields."""
+
+    def __init__(self, **fields: Any) -> None:
+        self.model = model = pydantic.create_model("Payment", cents=(float, ...), **fields)
+        self.service = bank = Service("bank")
+
+        async def pay(ctx, payment):
+            return None
+
+        pay.__annotations__ = {"ctx": Context, "payment": model, "return": None}
+        self.pay = handler = bank.handler(pay)
+
+        @bank.handler
+        async def relay(ctx: Context, members: dict[str, Any]) -> int:
+            try:
+                await ctx.call(handler, model(**members), idempotency_key="k")
+            except TerminalError as error:
+                return error.code
+            return 200
+
+        self.relay = relay
+
+    async def ask(self, engine: Engine, **members: Any) -> int:
+        """Return the status that both a client and a handler get."""
+        code = 200
+        try:
+            await engine.call(self.pay, self.model(**members), idempotency_key="k")
+        except IngressError as error:
+            code = error.code
+        assert await engine.call(self.relay, members) == code
+        return code
+
+
+codecs = pytest.mark.parametrize("codec", [None, Keyed(), Encrypted(OLD_KEY)], ids=["plain", "coded", "random"])
+WIDE = {f"field{number}": number for number in range(90)}
+
+
+@codecs
+@pytest.mark.parametrize(
+    "members",
+    [{}, {"at": "2020-01-01"}, WIDE, {"at": "2020-01-01", "text": "x" * 70_000}],
+    ids=["default", "given", "wide", "large"],
+)
+async def test_a_default_that_differs_in_each_process_hides_no_input(members: dict[str, Any], codec: Any) -> None:
+    fields = {name: (type(value), ...) for name, value in members.items()}
+    before, after = (Release(**fields | {"at": (date, date(2026, 1, day))}) for day in (1, 2))
+    async with Engine([before.service], codec=codec) as engine:
+        await before.ask(engine, cents=5, **members)
+        await engine.deploy([after.service])
+        assert [await after.ask(engine, cents=cents, **members) for cents in (5, 900)] == [200, 422]
+
+
+@codecs
+@pytest.mark.parametrize("later", ["1s", "3d"])
+@pytest.mark.parametrize("change", ["added", "removed"])
+async def test_inputs_are_compared_after_a_release(change: str, later: str, codec: Any) -> None:
+    before, after = Release(fee=(int, 0)), Release(fee=(int, 0), note=(str, "x"))
+    if change == "removed":
+        before, after = after, before
+    async with Engine([before.service], codec=codec) as engine:
+        await before.ask(engine, cents=5, fee=1, note="y")
+        await engine.advance(later)
+        await engine.deploy([after.service])
+        repeats = [{"cents": 5, "fee": 1}, {"cents": 6, "fee": 1}, {"cents": 5}]
+        assert [await after.ask(engine, **each) for each in repeats] == [200, 422, 422]
+        if change == "added":
+            assert await after.ask(engine, cents=5, fee=1, note="y") == 422
+
+
+@pytest.mark.parametrize("codec", [Keyed(), Encrypted(OLD_KEY)], ids=["coded", "random"])
+@pytest.mark.parametrize("members", [WIDE, {"text": "x" * 70_000}], ids=["wide", "large"])
+async def test_a_new_field_causes_no_422_without_an_outline(members: dict[str, Any], codec: Any) -> None:
+    fields = {name: (type(value), ...) for name, value in members.items()}
+    before, after = Release(**fields), Release(**fields, note=(str, "x"))
+    async with Engine([before.service], codec=codec) as engine:
+        await before.ask(engine, cents=5, **members)
+        await engine.deploy([after.service])
+        assert await after.ask(engine, cents=5, **members) == 200
+
+
+async def test_a_new_field_of_a_named_tuple_causes_no_422() -> None:
+    kinds = namedtuple("Place", "x"), namedtuple("Place", "x y", defaults=[0])
+    before, after = (Release(place=(kind, ...)) for kind in kinds)
+    async with Engine([before.service], codec=Encrypted(OLD_KEY)) as engine:
+        await before.ask(engine, cents=5, place=[1])
+        await engine.deploy([after.service])
+        assert await after.ask(engine, cents=5, place=[1]) == 200
+
+
+async def test_a_node_refuses_no_equal_input_whose_seal_differs() -> None:
+    bank = Bank()
+    async with Engine([bank.service], codec=Keyed()) as engine:
+        codes = [await bank.ask(engine, "call", *each) for each in ([5], [5.0], [5, 0], [6])]
+        assert codes == [200, 200, 200, 422]

@@ -34,7 +34,7 @@ def _sorted_if_any_set(value: object, plain: Any) -> Any:
     if plain.__class__ is list:
         return sorted(plain, key=_text) if isinstance(value, set | frozenset) else plain
     kind: Any = type(value)
-    if (layout := _layout_of(kind)) is None or not layout.own_serialisers:
+    if not (layout := _layout_of(kind)).own_serialisers:
         return plain
     names: list[str] = list(plain)
     fields: dict[str, object] = {name: getattr(value, layout.attributes.get(name, name), None) for name in names}
@@ -55,7 +55,7 @@ def amended(value: Any, plain: Any, amend: Callable[[Any, Any], Any]) -> Any:
     """
     kind: Any = type(value)  # pyright: ignore[reportUnknownVariableType]
     layout, members = _layout_of(kind), plain
-    if layout is None or not isinstance(plain, _CONTAINERS):
+    if not isinstance(plain, _CONTAINERS) or (layout.has_model_serialiser and not MODE.get().sorts_all_sets):
         return members
     if layout.is_root_model:
         return amended(value.root, members, amend)
@@ -102,14 +102,15 @@ class _Layout(msgspec.Struct, frozen=True):
     is_root_model: bool
     attributes: dict[str, str]
     own_serialisers: frozenset[str]
+    has_model_serialiser: bool
+    """If so, only `Mode.canonical` looks for the fields under their names."""
 
 
 @cached_by_class
-def _layout_of(kind: Any) -> _Layout | None:
-    """Return None for a class that has a serialiser of its own."""
+def _layout_of(kind: Any) -> _Layout:
     own = _own_serialisers(kind)
     is_root_model = getattr(kind, "__pydantic_root_model__", False)
-    return None if own is None else _Layout(is_root_model, _attributes_of(kind), own)
+    return _Layout(is_root_model, _attributes_of(kind), own or frozenset(), has_model_serialiser=own is None)
 
 
 def _own_serialisers(kind: Any) -> frozenset[str] | None:

@@ -3,8 +3,10 @@
 import zlib
 from contextlib import nullcontext
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
+from pydantic import BaseModel, model_serializer
 
 from holdfast import Context, Event, IngressError, Service, TerminalError
 from holdfast._values.order import sorting_dicts
@@ -83,6 +85,51 @@ async def test_only_a_call_with_an_equal_argument_matches(first, second, handler
             assert (await keyed.send(handler, REORDERED)).previously_accepted
             assert await keyed.call_by_name("auctions", handler.name, REORDERED) == result
             assert await code_of(keyed.call(handler, OTHER)) == await code_of(keyed.send(handler, OTHER)) == 422
+
+
+class Open(BaseModel, extra="allow"):
+    meta: dict[str, Any] = {}
+
+
+class Wrapped(BaseModel):
+    numbers: Any
+
+    @model_serializer(mode="wrap")
+    def write(self, handler):
+        return handler(self)
+
+
+@dataclass
+class Outer:
+    inner: Open
+
+
+@codecs
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda numbers: Open(meta={"numbers": numbers}),
+        lambda numbers: Open(numbers=numbers),
+        lambda numbers: Wrapped(numbers=numbers),
+        lambda numbers: Outer(Open(numbers=numbers)),
+    ],
+    ids=["any", "extra", "serializer", "nested"],
+)
+async def test_the_order_of_a_set_does_not_count_anywhere_in_a_model(make, codec):
+    service = Service("sets")
+
+    @service.handler
+    async def take(ctx: Context, value: type(make([]))) -> str:
+        return str(ctx.uuid())
+
+    one, other = make({*[0, 8]}), make({*[8, 0]})  # The numbers collide, so each set keeps its order.
+    assert take.encode_input(one) != take.encode_input(other), "journals hold these bytes"
+    async with Engine([service], codec=codec) as engine:
+        keyed = engine.options(idempotency_key="set")
+        assert await keyed.call(take, one) == await keyed.call(take, other)
+        keyed = engine.options(idempotency_key="list")
+        await keyed.call(take, make([0, 8]))
+        assert await code_of(keyed.call(take, make([8, 0]))) == 422
 
 
 @pairs

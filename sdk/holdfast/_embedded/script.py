@@ -16,9 +16,10 @@ from threading import get_ident
 from holdfast._client.connection import Connection
 from holdfast._embedded.advice import describe_second_run
 from holdfast._embedded.connection import ScriptConnection
+from holdfast._embedded.fingerprints import Fingerprint, fingerprint_of
 from holdfast._embedded.journal import EditedSteps
 from holdfast._embedded.notes import Notes
-from holdfast._embedded.open_calls import OpenCall, OpenCalls, digest_of_request
+from holdfast._embedded.open_calls import OpenCall, OpenCalls
 from holdfast._embedded.unnoted_calls import find_unnoted_calls, sample_unnoted_work
 from holdfast._registration import ServiceBase
 from holdfast._sdk_logger import SdkLogger
@@ -90,10 +91,11 @@ class Script:
         await self.calls.forget_old(connection)
         self._unfinished = await sample_unnoted_work(connection, self._codec, self._began_ms) | self.calls.earlier_ids()
 
-    async def take_earlier(self, digest: bytes) -> OpenCall | None:
+    async def take_earlier(self, fingerprint: Fingerprint) -> OpenCall | None:
         """Like `OpenCalls.take_earlier`. No later request doubles work that the script has continued."""
-        if (call := await self.calls.take_earlier(digest, self.connection)) is not None:
-            self._unfinished.pop(digest, None)
+        if (call := await self.calls.take_earlier(fingerprint, self.connection)) is not None:
+            for digest in call.fingerprint.digests:
+                self._unfinished.pop(digest, None)
         return call
 
     def warn_if_doubled(self, request: pb.InvokeRequest, serialize: Callable[[], bytes]) -> None:
@@ -101,7 +103,8 @@ class Script:
         target = request.target
         if not self._unfinished or request.HasField("idempotency_key") or not self.takes_idempotency_key(target):
             return
-        if (earlier_id := self._unfinished.get(digest_of_request(request, serialize))) is not None:
+        digests = fingerprint_of(request, serialize).digests
+        if earlier_id := next(filter(None, map(self._unfinished.get, digests)), None):
             self._unfinished = {}
             logger.warning("%s", describe_second_run(f"{target.service}/{target.handler}", earlier_id))
 

@@ -12,7 +12,8 @@ from uuid import uuid4
 
 from holdfast._client.connection import Connection
 from holdfast._embedded.advice import describe_continued, describe_old_call
-from holdfast._embedded.open_calls import OpenCall, digest_of_request
+from holdfast._embedded.fingerprints import fingerprint_of
+from holdfast._embedded.open_calls import OpenCall
 from holdfast._embedded.script import Script
 from holdfast.client import DEFAULT_TIMEOUT, Caller, CallerOptions, InvocationHandle, check_option_names
 from holdfast.errors import TerminalError
@@ -90,15 +91,15 @@ class _ScriptCaller(Caller):
         has_key = request.HasField("idempotency_key") or not self._script.takes_idempotency_key(target)
         if has_key or options.get("delay") is not None:
             return await super()._invoke(request, output, options, serialize)
-        digest = digest_of_request(request, serialize)
+        fingerprint = fingerprint_of(request, serialize)
         timeout = options.get("timeout", DEFAULT_TIMEOUT)
         await self._script.connection.connect()  # Otherwise a later call could pass those that wait for the connection.
-        call = earlier = await self._script.take_earlier(digest)
+        call = earlier = await self._script.take_earlier(fingerprint)
         if call is None:
             request.idempotency_key = f"script-{uuid4().hex}"
             key = target.key if target.HasField("key") else None
             raw_id = idempotent_id(target.service, key, target.handler, request.idempotency_key)
-            call = await calls.open(encode_invocation_id(raw_id), digest)
+            call = await calls.open(encode_invocation_id(raw_id), fingerprint)
         elif not call.ended_earlier:  # Otherwise the connection announces its stored outcome.
             path = f"{target.service}/{target.handler}"
             self._script.connection.announce(describe_continued(path, call.invocation_id, call.waited_at_ms))

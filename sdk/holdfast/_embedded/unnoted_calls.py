@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from holdfast._client.connection import Connection
-from holdfast._embedded.open_calls import OpenCall, digest_of_call
+from holdfast._embedded.fingerprints import Fingerprint, digest_of_call
+from holdfast._embedded.open_calls import OpenCall
 from holdfast._sdk_logger import SdkLogger
 from holdfast.codec import Codec, CodecFailed, decode
 from holdfast.ingress_errors import IngressError
@@ -39,7 +40,7 @@ async def find_unnoted_calls(connection: Connection, codec: Codec, block_began_m
             for each in page.invocations:
                 was_unfinished = not 0 < each.completed_at_ms < block_began_ms
                 if _is_keyless(each) and was_unfinished and (digest := await _digest_of(each, connection, codec)):
-                    yield OpenCall(each.id, digest, each.created_at_ms)
+                    yield OpenCall(each.id, Fingerprint((digest,)), each.created_at_ms)
             request.page_token = page.next_page_token
             if not request.page_token:
                 break

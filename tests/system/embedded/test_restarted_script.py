@@ -7,11 +7,14 @@ import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from http import HTTPStatus
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
+from pydantic import create_model
 
 from holdfast import (
     CallTimeout,
@@ -28,9 +31,11 @@ from holdfast import (
 )
 from holdfast._embedded import open_calls
 from holdfast._embedded.arguments import encode_arguments
+from holdfast._embedded.fingerprints import Fingerprint, fingerprint_of
 from holdfast._embedded.notes import Notes
 from holdfast._embedded.open_calls import RECENT_MS, OpenCalls
 from holdfast._embedded.script import is_script
+from holdfast_proto.ingress_pb2 import InvokeRequest
 from holdfast_proto.system.wall_clock import wall_clock_ms
 from tests.sdk.testing.scrambled_codec import Scrambled
 from tests.waiting import eventually, until
@@ -149,7 +154,9 @@ def test_only_an_equal_call_of_the_script_continues_an_open_one(block, tmp_path)
         interrupt(client.send(job, "sent").result)
         client.kill(killed.invocation_id)
     assert len(open_notes(tmp_path)) == 4
-    assert not any(len(each.read_bytes()) == 32 for each in open_notes(tmp_path)), "the digests are encoded"
+    assert not any(Fingerprint.from_note(each.read_bytes()).keys for each in open_notes(tmp_path)), (
+        "the digests are encoded"
+    )
     gate.set()
     with block(codec=Scrambled()) as client, ThreadPoolExecutor(1) as requests:
         eventually(lambda: has_ended(client, last.invocation_id), "the run ends before the script reaches its call")
@@ -165,6 +172,50 @@ def test_only_an_equal_call_of_the_script_continues_an_open_one(block, tmp_path)
         with pytest.raises(IngressError):
             client.call_by_name("jobs", "missing")
     assert open_notes(tmp_path) == []
+
+
+def release(**fields):
+    """Return a service, its handler, and the model that the handler takes."""
+    service, model = Service("orders"), create_model("Order", name=str, extra=(Any, None), **fields)
+
+    @service.handler(retry=RetryPolicy(max_attempts=1))
+    async def place(ctx: Context, order: model) -> int:
+        number = await ctx.run(begin, order.name)
+        await ctx.run(pass_gate)
+        return number
+
+    return service, place, model
+
+
+@pytest.mark.slow
+def test_a_call_is_continued_after_its_model_has_gained_a_default_but_not_if_one_has_changed(tmp_path):
+    service, place, order = release(month=(int, 1))
+    with Embedded([service], tmp_path, codec=Scrambled()) as client:
+        interrupt(client.call, place, order(name="a", extra={*[0, 8]}))
+        interrupt(client.call, place, order(name="b"))
+    gate.set()
+    service, place, order = release(month=(int, 1), note=(str, "x"))
+    with Embedded([service], tmp_path, codec=Scrambled()) as client:
+        assert client.call(place, order(name="a", extra={*[0, 8]}, note="y")) == 3
+        assert client.call(place, order(name="a", extra={*[0, 8]}), headers={"tenant": "other"}) == 4
+        assert [client.call(place, order(name="a", extra={*[8, 0]})) for _ in range(2)] == [1, 5]
+    service, place, order = release(month=(int, 2))
+    with Embedded([service], tmp_path, codec=Scrambled()) as client:
+        assert client.call(place, order(name="b")) == 6
+        assert client.call(place, order(name="b", month=1)) == 2
+
+
+def test_without_an_edit_a_dict_is_not_taken_for_a_model_with_defaults():
+    _, place, order = release(month=(int, 1))
+    request = InvokeRequest(declaration=place.definition.declaration)
+    first, second = (
+        fingerprint_of(request, partial(place.encode_input, order(name="a", extra=extra)))
+        for extra in ({"month": 1, "name": "b"}, {"name": "b"})
+    )
+    assert first.outline == second.outline
+    assert not second.repeats(first)
+    assert second.repeats(Fingerprint.from_note(second.to_note()))
+    assert not second.repeats(Fingerprint.from_note(second.to_note()[:-1]))
 
 
 @pytest.mark.slow
@@ -226,7 +277,7 @@ async def test_a_call_stays_recent_for_as_long_as_the_script_waits(tmp_path, mon
     monkeypatch.setattr(open_calls, "wall_clock_ms", lambda: now[0])
     monkeypatch.setattr(open_calls, "RENEW_SECONDS", 0.001)
     calls = OpenCalls(Notes(tmp_path / "calls", None), block_began_ms=0)
-    with calls.waiting_for(await calls.open("inv_1", b"digest")):
+    with calls.waiting_for(await calls.open("inv_1", Fingerprint())):
         for now[0] in (2, 3):
             await until(lambda: times() == now)
         now[0] = 4

@@ -107,7 +107,9 @@ def test_nodes_see_an_ordinary_handler():
     @plain.handler
     async def double(ctx: Context, number: int) -> int: ...
 
-    assert manifest([jobs]) == manifest([plain])
+    expected = manifest([plain])
+    expected.unretried_tasks.extend(["jobs/double", "jobs/export"])
+    assert manifest([jobs]) == expected
 
 
 def test_options_apply_to_one_send():

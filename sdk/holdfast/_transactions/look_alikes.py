@@ -110,5 +110,7 @@ def _members_of(value: Any) -> Iterable[object]:
     if (content := row_content(value)) is not None:
         return content
     state: Any = None if issubclass(kind, type) else object.__getstate__(value)
-    parts: Any = state if type(state) is tuple else (state,)  # With slots, it is a pair of dicts.
-    return sorted((each for part in parts if part for each in [*part.items()]), key=lambda each: str(each[0]))
+    parts: Any = state if state.__class__ is tuple else (state,)  # With slots, it is a pair of dicts.
+    items: list[tuple[object, object]] = [each for part in parts if part for each in [*part.items()]]
+    items.sort(key=lambda each: str(each[0]))
+    return items

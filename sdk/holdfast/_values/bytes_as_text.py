@@ -13,7 +13,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin
+from typing import Any, Literal, Union, cast, get_args, get_origin
 from uuid import UUID
 
 import msgspec
@@ -63,7 +63,7 @@ def _is_without_bytes(hint: Any, seen: set[type]) -> bool:
         return hint is None or hint is ...
     if hint in _LEAVES or hint in seen or issubclass(hint, Enum):
         return True
-    seen.add(hint)
-    is_open = runs_own_code(hint) or getattr(hint, "model_config", {}).get("extra") == "allow"
-    members = () if is_open else member_hints(hint)
+    seen.add(kind := cast("Any", hint))
+    is_open = runs_own_code(kind) or getattr(kind, "model_config", {}).get("extra") == "allow"
+    members = () if is_open else member_hints(kind)
     return bool(members) and all(_is_without_bytes(each, seen) for each in members)

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import sys
 import types
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 from zlib import crc32
 
@@ -57,7 +58,7 @@ def _reached(roots: Sequence[object]) -> Iterator[CodeType | None]:
         elif type(found) is MethodType:
             pending += (found.__func__, type(found.__self__))
         elif type(found) is staticmethod or type(found) is classmethod:
-            pending.append(found.__func__)
+            pending.append(cast("Any", found).__func__)
         elif _is_class(found):
             assert isinstance(found, type)
             pending += found.__bases__
@@ -76,7 +77,8 @@ def _named_by(function: FunctionType) -> Iterator[object]:
     for namespace in (function.__globals__, *(vars(each) for each in named if type(each) is ModuleType)):
         for name in names:
             # Under another name than its own, it may be the value of a variable.
-            kind = type(found := namespace.get(name))
+            found: object = namespace.get(name)
+            kind = type(found)
             if kind is _LAZY_IMPORT or ((kind is FunctionType or _is_class(found)) and _name(found) == name):
                 yield found
 
@@ -105,7 +107,7 @@ def _text(constant: object) -> str:
     if isinstance(constant, CodeType):
         return repr((constant.co_code, constant.co_names, _text(constant.co_consts)))
     if isinstance(constant, tuple):
-        return repr([_text(each) for each in constant])
+        return repr([_text(each) for each in cast("Iterable[object]", constant)])
     if isinstance(constant, frozenset):
-        return repr(sorted(map(_text, constant)))
+        return repr(sorted(map(_text, cast("Iterable[object]", constant))))
     return hex(constant) if isinstance(constant, int) else repr(constant)  # `repr` refuses a very long number.

@@ -207,7 +207,7 @@ class ListHistory(History):
                 is_first = len(waiting) == len(items) - 1
                 preceding[self._order[0] if is_first else places.get(item, item)], waiting = waiting, []
         changes += (["delete", [item], None] for item in set(self._items).difference(items))
-        order = [each for old in self._order for each in (*preceding.get(old, ()), old)] if preceding else self._order
+        order = [each for old in self._order for each in (*(preceding.get(old) or ()), old)]
         self._order, self._items = order + waiting, items
         return changes
 

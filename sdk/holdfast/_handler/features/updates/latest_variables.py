@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextvars import Context
 from functools import lru_cache
 from types import UnionType
-from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, Union, cast, get_args, get_origin
 
 import msgspec
 
@@ -69,7 +69,7 @@ def encode_latest(updates: Mapping[str, HandlerDefinition], latest: Mapping[str,
     return carried
 
 
-def _encoded(serde_of: Callable[[Any], Any], hint: Any, value: Any) -> str | None:
+def _encoded(serde_of: Callable[[Any], Any], hint: Any, value: object) -> str | None:
     """Return the encoding of a value if it is small enough, and comes back the same."""
     try:
         content: bytes = (serde := serde_of(hint)).serialize(value)
@@ -83,7 +83,7 @@ def _encoded_parts(variables: Any) -> str | None:
     """Return None for variables without fields, and for those that would act when a copy is discarded.
 
     Other attributes and excluded fields are not stored, since they may be secret."""
-    kind: Any = type(variables)
+    kind = cast("Any", type(variables))
     fields = (name for name in field_names(kind) if hasattr(variables, name))
     members: dict[Any, Any] = variables if kind is dict else {name: getattr(variables, name) for name in fields}
     if not 0 < len(members) <= PARTS_MAX or hasattr(kind, "__del__") or set(map(type, members)) != {str}:

@@ -23,14 +23,14 @@ from holdfast_proto.values.outlines import named_repeats, outline_of, with_names
 
 _TYPES_BYTES, _VALUE_BYTES = 4, 6
 # The content of a seal. It is stored, so its layout must not change.
-_TYPES = slice(0, _TYPES_BYTES)
-"""A digest of the sender's types, without the values of their defaults, which may differ in each process."""
-_BODY = slice(_TYPES.stop, _TYPES.stop + _VALUE_BYTES)
+_IS_TYPED = slice(0, 1)
+"""Whether the sender has declared types. A call by name may leave out defaults that only the other sender knows."""
+_BODY = slice(_IS_TYPED.stop, _IS_TYPED.stop + _VALUE_BYTES)
 """The `sorted_digest`."""
 _VALUE = slice(_BODY.stop, _BODY.stop + _VALUE_BYTES)
 """A digest of the outline, if there is one, so that 5.0 equals 5 and a default may be left out."""
 _OUTLINE = slice(_VALUE.stop, None)
-"""The outline `with_names`, if it fits. Only this can be compared with an input of other types."""
+"""The outline `with_names`, if it fits. Without it, a release that changes the JSON makes a repeat other input."""
 
 
 def with_sorted_dicts(body: bytes, serialize: Callable[[], bytes]) -> bytes:
@@ -53,7 +53,7 @@ def digest_to_seal(sorted_body: bytes, declaration: str) -> bytes:
     defaults = sorted(declared.defaults.items()), sorted(declared.fields)
     outline, digest = outline_of(sorted_body, declared), sorted_digest(sorted_body)
     value = digest_of(outline) if outline else digest
-    head = digest_of(repr(types).encode())[:_TYPES_BYTES] + digest[:_VALUE_BYTES] + value[:_VALUE_BYTES]
+    head = bytes([bool(declared.shape)]) + digest[:_VALUE_BYTES] + value[:_VALUE_BYTES]
     # The outline of a class that is written as an array changes with each new field.
     named = b"" if declared.arrays else with_names(outline, declared)
     return digest_of(repr((types, defaults)).encode())[:_TYPES_BYTES] + head + named
@@ -74,13 +74,11 @@ def coded_digests(codec: Codec, digest: bytes) -> str:
 
 
 def seals_differ(codec: Codec, seals: Iterable[str]) -> bool:
-    """Return whether a repeat is known to have other input. ``seals`` has that of the first input, and then its own."""
+    """Return whether a repeat counts as other input. ``seals`` has that of the first input, and then its own."""
     try:
         first, again = (decode(codec, b64decode(seal)) for seal in seals)
     except (CodecFailed, ValueError):
         return False  # The key of the first one may have been retired.
-    if first[_BODY] == again[_BODY] or first[_VALUE] == again[_VALUE]:
+    if first[_BODY] == again[_BODY] or first[_VALUE] == again[_VALUE] or first[_IS_TYPED] != again[_IS_TYPED]:
         return False
-    if first[_OUTLINE] and again[_OUTLINE]:
-        return not named_repeats(first[_OUTLINE], again[_OUTLINE])
-    return first[_TYPES] == again[_TYPES]
+    return not (first[_OUTLINE] and again[_OUTLINE] and named_repeats(first[_OUTLINE], again[_OUTLINE]))

@@ -257,23 +257,35 @@ async def test_inputs_are_compared_after_a_release(change: str, later: str, code
 
 
 @pytest.mark.parametrize("codec", [Keyed(), Encrypted(OLD_KEY)], ids=["coded", "random"])
-@pytest.mark.parametrize("members", [WIDE, {"text": "x" * 70_000}], ids=["wide", "large"])
-async def test_a_new_field_causes_no_422_without_an_outline(members: dict[str, Any], codec: Any) -> None:
+@pytest.mark.parametrize(("members", "code"), [(WIDE, 200), ({"text": "x" * 70_000}, 422)], ids=["wide", "large"])
+async def test_a_new_field_hides_no_other_input_without_an_outline(members: Any, code: int, codec: Any) -> None:
     fields = {name: (type(value), ...) for name, value in members.items()}
     before, after = Release(**fields), Release(**fields, note=(str, "x"))
     async with Engine([before.service], codec=codec) as engine:
         await before.ask(engine, cents=5, **members)
         await engine.deploy([after.service])
-        assert await after.ask(engine, cents=5, **members) == 200
+        assert [await after.ask(engine, cents=cents, **members) for cents in (5, 900)] == [code, 422]
 
 
-async def test_a_new_field_of_a_named_tuple_causes_no_422() -> None:
+async def test_a_new_field_of_a_named_tuple_hides_no_other_input() -> None:
     kinds = namedtuple("Place", "x"), namedtuple("Place", "x y", defaults=[0])
     before, after = (Release(place=(kind, ...)) for kind in kinds)
     async with Engine([before.service], codec=Encrypted(OLD_KEY)) as engine:
         await before.ask(engine, cents=5, place=[1])
         await engine.deploy([after.service])
-        assert await after.ask(engine, cents=5, place=[1]) == 200
+        assert await after.ask(engine, cents=900, place=[1]) == 422
+
+
+async def test_a_call_by_name_may_leave_out_a_default_of_the_typed_call_that_it_repeats() -> None:
+    service = Service("tills")
+
+    @service.handler
+    async def pay(ctx: Context, cents: int, note: str = "x") -> int:
+        return cents
+
+    async with Engine([service], codec=Encrypted(OLD_KEY)) as engine:
+        keyed = engine.options(idempotency_key="k")
+        assert await keyed.call(pay, 5, "x") == await keyed.call_by_name("tills", "pay", {"cents": 5}) == 5
 
 
 async def test_a_node_refuses_no_equal_input_whose_seal_differs() -> None:

@@ -74,10 +74,7 @@ SEPARABLE_EDITS = [  # In any order, they give the same items. Each `n` is used 
     lambda deps, n: deps["xs"].insert(0, str(n)),
     lambda deps, n: (deps["xs"].append(str(n)), deps["xs"].sort()),
     lambda deps, n: deps["xs"].remove(f"old {n}"),
-    lambda deps, n: deps.update(xs=[*deps["xs"], str(n)]),
-    lambda deps, n: deps.update(xs=[each for each in deps["xs"] if each != f"old {n}"]),
     lambda deps, n: add(deps["counts"], n % 3, 1),
-    lambda deps, n: add(deps, "pair", ([n],)),
     lambda deps, n: deps["by"].setdefault(f"key {n}", []).append(n),
     lambda deps, n: deps["lines"].reverse(),
     lambda deps, n: deps["lines"].insert(0, {"n": -n}),
@@ -172,13 +169,14 @@ def test_numbers_that_two_steps_swap_are_not_taken_for_sums():
     assert run.deps == run.copy.value == [5, 2]
 
 
-def test_a_string_that_begins_like_that_of_a_failed_step_stays_whole():
-    run = Run({"status": ""})
-    run.change("slow", lambda deps: deps.update(status="tea"))
-    run.change("quick", lambda deps: deps.update(status="tea cups"))
+@pytest.mark.parametrize("value", ["ab", ["a", "b"], ("a", "b")])
+def test_a_value_that_begins_like_that_of_a_failed_step_stays_whole(value):
+    run = Run({"status": value[:0]})
+    run.change("slow", lambda deps: deps.update(status=value[:1]))
+    run.change("quick", lambda deps: deps.update(status=value[:]))
     run.succeed("quick")
     run.copy.discard("slow")
-    assert run.deps == run.replayed() == {"status": "tea cups"}
+    assert run.deps == run.replayed() == {"status": value}
 
 
 def test_parallel_appends_spare_what_the_handler_appends():

@@ -3,8 +3,8 @@
 A content is what some of the edits give, in the order in which they were made. With all of them, it is that of the
 working copy. An edit of a list refers to an item instead of an index, which the edits of other steps would shift.
 
-An edit is *relative* if it adds to a number, or appends to a tuple. So ``balance -= 30`` can be undone, or left out of
-another step's record, although that step has subtracted from the result. A string may begin like another by chance.
+An edit is *relative* if it adds to a number. So ``balance -= 30`` can be undone, or left out of another step's
+record, although that step has subtracted from the result. Any other assignment replaces the value, however alike.
 """
 
 # These values have any type, so the members of a container are unknown.
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container
 from contextlib import suppress
-from copy import copy
 from dataclasses import dataclass, field
 from operator import is_
 from typing import Any, ClassVar
@@ -46,12 +45,10 @@ class Edit:
     def apply(self, content: Any, missing: int | None) -> None:
         """``missing`` is the number to add to if the key is absent. With None, the value is set as it is."""
         operation, key, value = self.change
-        if type(previous := self.previous) in NUMBERS:
-            if type(now := content.get(key[0], missing)) in NUMBERS and now != previous:
-                with suppress(TypeError):  # A Decimal and a float can't be added.
-                    value = now + (value - previous)
-        elif previous is not None and type(now := content.get(key[0])) is type(value) and now is not previous:
-            value = now + value[len(previous) :]
+        previous = self.previous
+        if previous is not None and type(now := content.get(key[0], missing)) in NUMBERS and now != previous:
+            with suppress(TypeError):  # A Decimal and a float can't be added.
+                value = now + (value - previous)
         perform(content, [operation, key, value])
 
 
@@ -123,15 +120,9 @@ class History:
         operation, key, value = change
         if operation == "set":
             old = before.get(key[0], 0)
-            if (type(old) in NUMBERS and type(value) in NUMBERS) or self._appends(key, old, value):
+            if type(old) in NUMBERS and type(value) in NUMBERS:
                 edit.previous = old
         return edit
-
-    def _appends(self, key: list[Any], old: Any, new: Any) -> bool:
-        if type(new) is not tuple or type(old) is not tuple or is_row_class(self.part.__class__):
-            return False
-        is_longer = len(new) > len(old) and all(map(is_, old, new))
-        return is_longer and all(each.is_committed or each.is_separable for each in self.edits if each.change[1] == key)
 
 
 class ListHistory(History):
@@ -148,19 +139,6 @@ class ListHistory(History):
         self._order = list(self._base)  # all places
         self._items = list(self._base)  # those of the working copy
         self._has_only_appends = True
-
-    def branch(self, part: Any, before: Any, after: Any) -> ListHistory | None:
-        """Return the history so far for a new list that takes this one's place, as in ``names = [*names, name]``.
-
-        Return None unless it has only gained or only lost items, since it may be unrelated then."""
-        kept = [(old, new) for old, new in zip(align(before, after)[0], after, strict=True) if old is not None]
-        if len(kept) < min(len(before), len(after)) or any(before[old] is not new for old, new in kept):
-            return None
-        if not before and self.edits:
-            return None
-        other = copy(self)
-        other.part, other.edits = part, self.edits.copy()
-        return other
 
     def note(self, before: Any, after: Any, writers: Collection[object]) -> list[Edit]:
         if len(after) >= len(before) and all(map(is_, before, after)):

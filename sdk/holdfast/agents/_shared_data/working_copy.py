@@ -188,23 +188,9 @@ class WorkingCopy:
         edits = history.note(before, after, writers)
         self._pending += edits
         sets = [edit for edit in edits if edit.change[0] == "set"]
-        lists = [edit for edit in sets if type(edit.change[2]) is list and not self._is_known(edit.change[2])]
         self._watch([edit.change[2] for edit in sets])
         for edit in sets:
             edit.is_neutral = type(edit.change[2]) in (list, dict, set) and not edit.change[2]
-        for edit in lists if type(before) is dict else ():
-            old, new = before.get(edit.change[1][0]), edit.change[2]
-            if type(old) is list and self._is_known(old) and self._is_known(new) and id(new) not in self._histories:
-                edit.is_neutral |= self._continue_history(old, new, writers)
-
-    def _continue_history(self, old: Any, new: Any, writers: Collection[object]) -> bool:
-        """Treat a list that was made from the one that it replaces as an edit of that one. Return whether it was."""
-        history, before, after = self._history_of(old), self._latest_content(old), self._latest_content(new)
-        assert isinstance(history, ListHistory), "it is that of a list"
-        if (branch := history.branch(new, before, after)) is not None:
-            self._histories[id(new)] = branch
-            self._pending += branch.note(before, after, writers)
-        return branch is not None
 
     def _depend_on(self, path: list[Any], writers: Collection[object]) -> None:
         """Keep the edits that have put in the part at this path for the writers that have changed it."""

@@ -522,7 +522,8 @@ async def test_objects_that_refer_to_themselves_are_freed_and_displace_none_that
     assert len(replayed(orders, journal)) == 50
 
 
-async def test_the_objects_of_ended_handlers_are_freed():
+async def test_the_objects_of_ended_handlers_are_freed(monkeypatch):
+    monkeypatch.setattr(_changes, "_APPLIED", _changes._AppliedRecords())  # Earlier tests postpone its next sweep.
     references = []
     for _ in range(50):
         await step(shared := Shared(Trip(), ()), lambda trip: trip.visited.append(1))
